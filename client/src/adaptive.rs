@@ -30,14 +30,14 @@ pub struct AdaptiveLimit {
     limit: usize,
     range: RangeInclusive<usize>,
     timeout: Duration,
-    shortest_round_trip: Duration,
+    shortest_round_trip: Option<Duration>,
 }
 
 impl AdaptiveLimit {
     /// Creates a limit within `range`, for requests that fail after `timeout`.
     #[must_use]
     pub fn new(range: RangeInclusive<usize>, timeout: Duration) -> AdaptiveLimit {
-        AdaptiveLimit { limit: *range.start(), range, timeout, shortest_round_trip: Duration::MAX }
+        AdaptiveLimit { limit: *range.start(), range, timeout, shortest_round_trip: None }
     }
 
     /// Returns the present limit.
@@ -46,13 +46,19 @@ impl AdaptiveLimit {
         self.limit
     }
 
+    /// Returns the shortest time of a response, or zero before the first.
+    #[must_use]
+    pub fn round_trip(&self) -> Duration {
+        self.shortest_round_trip.unwrap_or_default()
+    }
+
     /// Adapts the limit to a response that took `elapsed`.
     ///
     /// `limit` is the limit at the time of the request, and `size` is what was transferred, including the earlier
     /// requests that were then in flight. The responses to one window of requests thus change the limit only once.
     pub fn observe(&mut self, limit: usize, size: usize, elapsed: Duration) {
-        self.shortest_round_trip = self.shortest_round_trip.min(elapsed);
-        let round_trip = self.shortest_round_trip;
+        let round_trip = self.shortest_round_trip.map_or(elapsed, |shortest| shortest.min(elapsed));
+        self.shortest_round_trip = Some(round_trip);
         let transfer_time = (2 * round_trip + MIN_TRANSFER_TIME).min(MAX_TRANSFER_TIME);
         let quick = (round_trip + transfer_time).min(self.timeout / 5 * 2);
 
@@ -63,7 +69,7 @@ impl AdaptiveLimit {
             self.limit = self.limit.max(grown).min(*self.range.end());
         } else if limit <= *self.range.start() {
             // Nothing smaller can be tried, so the round trip has grown, as after a failover to a distant member.
-            self.shortest_round_trip = elapsed;
+            self.shortest_round_trip = Some(elapsed);
         } else if elapsed > quick * 3 / 2 {
             self.limit = self.limit.min(limit / 2).max(*self.range.start());
         }

@@ -10,10 +10,7 @@ use crate::proto::etcdserverpb::{
     CompactionRequest, Compare, DeleteRangeRequest, PutRequest, PutResponse, RangeRequest,
     RangeResponse, RequestOp, TxnRequest, TxnResponse,
 };
-use crate::request::{Try, connect_etcd};
-
-/// The start of tonic's error for a response above the limit. Servers use its code for other errors too.
-const RESPONSE_TOO_LARGE: &str = "Error, decoded message length too large";
+use crate::request::connect_etcd;
 
 impl Client {
     /// Reads keys in one response, as they are now or were at a revision. [`RangeRequest::new`] builds the
@@ -41,36 +38,11 @@ impl Client {
     /// # Errors
     /// [`Error::OutcomeUnknown`] when it may have been executed. Any other error means it was not.
     pub async fn txn(&self, request: TxnRequest) -> Result<TxnResponse, Error> {
-        check_deletes(&request)?;
+        if request.deletes_empty_prefix() {
+            let message = "the prefix of a delete is empty; to delete all keys, use Client::delete_all or Keys::all";
+            return Err(Error::Invalid { message: message.to_owned() });
+        }
         self.txn_as(Intent::Write, request).await.map_err(self.naming(Missing::LeaseOfPut))
-    }
-
-    /// Executes a transaction as [`Client::txn`] does, but receives no response above `max_bytes`. Returns `None` for
-    /// a larger one; the transaction has then been executed.
-    ///
-    /// # Errors
-    /// Those of [`Client::txn`].
-    pub async fn txn_with_response_limit(
-        &self,
-        request: TxnRequest,
-        max_bytes: usize,
-    ) -> Result<Option<TxnResponse>, Error> {
-        check_deletes(&request)?;
-        let send = |this: Try| {
-            let request = this.request(request.clone());
-            let mut client = connect_etcd(this.channel).max_decoding_message_size(max_bytes);
-            async move {
-                match client.txn(request).await {
-                    Err(status) if status.message().starts_with(RESPONSE_TOO_LARGE) => Ok(None),
-                    response => Ok(Some(response?.into_inner())),
-                }
-            }
-        };
-
-        let response = self.call(Intent::Write, send).await;
-        let mut response = response.map_err(self.naming(Missing::LeaseOfPut))?;
-        response.iter_mut().for_each(TxnResponse::share_header);
-        Ok(response)
     }
 
     pub(crate) async fn txn_as(
@@ -194,12 +166,4 @@ impl Client {
         let response = self.txn(request).await?;
         Ok(response.succeeded.then(|| response.revision()))
     }
-}
-
-fn check_deletes(request: &TxnRequest) -> Result<(), Error> {
-    if request.deletes_empty_prefix() {
-        let message = "the prefix of a delete is empty; to delete all keys, use Client::delete_all or Keys::all";
-        return Err(Error::Invalid { message: message.to_owned() });
-    }
-    Ok(())
 }

@@ -135,6 +135,24 @@ async fn an_import_over_much_larger_values_still_spares_equal_keys_and_reports_l
 }
 
 #[tokio::test]
+async fn an_import_writes_exactly_the_large_values_that_differ_anywhere() {
+    let cluster = Cluster::start(1).await;
+    let client = cluster.client();
+    let new = "m".repeat(2000);
+    let (lower, higher, longer) = (format!("a{new}"), format!("z{new}"), format!("{new}m"));
+    let olds: [&str; 6] = [&new, &lower, &higher, &longer, &new[..64], &new];
+    for (number, old) in olds.into_iter().enumerate() {
+        client.set(format!("k{number}"), old.to_owned()).await.unwrap();
+    }
+
+    let line = |number| format!("{}\n", json!({"key": format!("k{number}"), "value": new}));
+    run(&cluster, "import", &String::from_iter((0..6).map(line))).await.ok();
+    let pairs = client.get_prefix("k").await.unwrap();
+    assert!(pairs.iter().all(|pair| pair.value == new));
+    assert_eq!(Vec::from_iter(pairs.iter().map(|pair| pair.version)), [1, 2, 2, 2, 2, 1]);
+}
+
+#[tokio::test]
 async fn a_large_undo_is_one_revision_unless_it_has_too_many_operations() {
     let cluster = Cluster::start(1).await;
     let client = cluster.client();

@@ -1,7 +1,7 @@
 //! Keeps many batches or calls in flight, so that a bulk command does not wait for each round trip.
 //!
 //! ```text
-//!   writes ── batches ──> write_all: up to 16 batches, of which no two share a key ──> the command's transaction
+//!   writes ── batches ──> write_all: 16 batches or more, of which no two share a key ──> the command's transaction
 //!   leases ─────────────> Calls: 64 to 512 small calls
 //! ```
 //!
@@ -25,10 +25,16 @@ use tokio::time::Instant;
 use super::batch::{BATCH_BYTES, BATCH_KEYS, exceeds_limits};
 use crate::cli::exit::CliError;
 
-/// The most batches in flight. More would gain little, and the writes of other clients would wait behind them.
+/// The most batches in flight to a near server. More would gain little, and the writes of other clients would wait behind them.
 const MAX_BATCHES: usize = 16;
-/// The bytes in flight from which a further batch waits, on the slowest and on the fastest link.
-const WINDOW_BYTES: RangeInclusive<usize> = 32 << 10..=512 << 10;
+/// The bytes in flight from which a further batch waits, on the slowest and on the fastest link to a near server.
+const MIN_BYTES: usize = 32 << 10;
+const MAX_BYTES: usize = 512 << 10;
+/// Each such part of the round trip allows both maxima once more, because those batches travel instead of queueing
+/// at the server.
+const NEAR_ROUND_TRIP: Duration = Duration::from_millis(100);
+/// The largest factor of the maxima. Proxies allow about 100 streams.
+const MAX_DISTANCE_FACTOR: usize = 5;
 /// The limit on small calls in flight. Proxies allow about 100 streams, and a member allows 1,024.
 const CALLS: RangeInclusive<usize> = 64..=512;
 
@@ -185,16 +191,18 @@ struct Admitted<W> {
 
 impl Window {
     fn new(timeout: Duration) -> Window {
-        let limit = AdaptiveLimit::new(WINDOW_BYTES, timeout);
+        let limit = AdaptiveLimit::new(MIN_BYTES..=MAX_DISTANCE_FACTOR * MAX_BYTES, timeout);
         Window { limit, timeout, pairable_bytes: 0, batches: 0, bytes: 0, keys: HashSet::new() }
     }
 
     /// Takes the next batch from the start of `waiting`, unless it must wait. A batch of several writes takes at most
     /// half of the window, so that the link carries one while the other is committed.
     fn admit<W: Write>(&mut self, waiting: &mut Vec<W>) -> Option<Admitted<W>> {
-        let limit = self.limit.get();
+        let distance = self.limit.round_trip().div_duration_f64(NEAR_ROUND_TRIP) as usize;
+        let factor = (1 + distance).min(MAX_DISTANCE_FACTOR);
+        let limit = self.limit.get().min(factor * MAX_BYTES);
         let may_pair = self.batches == 1 && self.bytes <= self.pairable_bytes;
-        if self.batches == MAX_BATCHES || self.bytes >= limit && !may_pair {
+        if self.batches >= factor * MAX_BATCHES || self.bytes >= limit && !may_pair {
             return None;
         }
 
@@ -223,8 +231,8 @@ impl Window {
         let Stopwatch { began, longest_lap, .. } = batch.stopwatch;
         self.limit.observe(batch.window_limit, batch.window_bytes, began.elapsed());
 
-        // A large value that is first read and then written fills the limit alone, but leaves each direction of the
-        // link idle for half of the time. A second batch at most doubles the time of its requests.
+        // A large value that takes several requests fills the limit alone, but leaves the link idle during their
+        // round trips. A second batch at most doubles the time of its requests.
         let is_pairable = longest_lap <= self.timeout / 3;
         self.pairable_bytes = if is_pairable { (batch.bytes * 5 / 4).min(BATCH_BYTES) } else { 0 };
 
@@ -303,7 +311,6 @@ mod tests {
     use super::*;
 
     const TIMEOUT: Duration = Duration::from_secs(5);
-    const MAX_BYTES: usize = *WINDOW_BYTES.end();
 
     /// A key, and the size of its value.
     struct Put(Bytes, usize);
@@ -333,12 +340,12 @@ mod tests {
     }
 
     /// Returns the most batches that were in flight.
-    fn most_in_flight(puts: impl Iterator<Item = Put>) -> usize {
+    fn most_in_flight(puts: impl Iterator<Item = Put>, round_trip_ms: usize) -> usize {
         let (running, most) = (Cell::new(0), Cell::new(0));
         let written = write_all(puts, TIMEOUT, async |_| {
             running.update(|it| it + 1);
             most.update(|it| it.max(running.get()));
-            pause(200).await;
+            pause(round_trip_ms).await;
             running.update(|it| it - 1);
             Ok(())
         });
@@ -348,9 +355,10 @@ mod tests {
 
     #[test]
     fn the_batches_in_flight_are_limited_by_number_and_by_size() {
-        assert_eq!(most_in_flight(puts(40 * BATCH_KEYS, 10)), MAX_BATCHES);
-        assert_eq!(most_in_flight(puts(40, MAX_BYTES / 4)), 4);
-        assert_eq!(most_in_flight(puts(5, 2 * MAX_BYTES)), 1);
+        assert_eq!(most_in_flight(puts(40 * BATCH_KEYS, 10), 1), MAX_BATCHES);
+        assert_eq!(most_in_flight(puts(200 * BATCH_KEYS, 10), 200), 3 * MAX_BATCHES);
+        assert_eq!(most_in_flight(puts(40, MAX_BYTES / 4), 1), 4);
+        assert_eq!(most_in_flight(puts(3, 2 * MAX_BYTES), 1), 1);
     }
 
     #[test]
@@ -423,7 +431,7 @@ mod tests {
         let (begun, ended) = (Cell::new(0), Cell::new(0));
         let written = write_all(puts(40 * BATCH_KEYS, 10), TIMEOUT, async |_| {
             let number = begun.replace(begun.get() + 1);
-            pause(if number == 0 { 100 } else { 300 }).await;
+            pause(if number == 0 { 10 } else { 30 }).await;
             ended.update(|it| it + 1);
             match number {
                 0 => Err(Error::NotFound.into()),

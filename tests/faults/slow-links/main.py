@@ -142,15 +142,17 @@ def backups(run: Run) -> None:
 
 
 def imports(run: Run) -> None:
-    # The second import overwrites the values of the first.
-    for _ in range(2):
-        pairs = run.pairs("import/")
-        run.far(size_of(pairs), "import", run.file_of(pairs))
+    # The first import creates the keys, the second finds them equal, and the third overwrites them. Small values are
+    # then sent twice: for their comparison, and for their put.
+    first, other = run.pairs("import/"), run.pairs("import/")
+    compared = {key: value for key, value in other.items() if len(value) < 1024}
+    for pairs, repeated in (first, {}), (first, {}), (other, compared):
+        run.far(size_of(pairs) + size_of(repeated), "import", run.file_of(pairs))
         run.expect_stored("import/", pairs)
 
-    # An import reads old values to compare them, but not if they are much larger than the new ones.
-    small = dict.fromkeys(pairs, "small")
-    run.far(size_of({key: value[:128] for key, value in pairs.items()}), "import", run.file_of(small))
+    # The old values must not cross the link. Each key does so three times.
+    small = dict.fromkeys(other, "small")
+    run.far(3 * size_of(small), "import", run.file_of(small))
     run.expect_stored("import/", small)
 
 

@@ -29,7 +29,6 @@ use crate::cli::file::about;
 use crate::cli::output::{Format, print_rows};
 use crate::cli::packing;
 use crate::cli::quoting::{Advice, shown};
-use present::Lookup;
 
 const IMPORT_HELP: &str = "\
 Reads the lines of `mokv export` or `mokv list -o json`; only key and value are required. Skips \
@@ -81,8 +80,6 @@ struct Import<'a> {
     args: &'a ImportArgs,
     bar: ProgressBar,
     leases: Successors,
-    lookup: Lookup,
-    batches_in_flight: Cell<usize>,
     /// The sum of the batches that are done.
     done: Cell<Counts>,
     has_told_denial: Cell<bool>,
@@ -153,8 +150,6 @@ pub(crate) fn import(args: &ImportArgs) -> Result<(), CliError> {
         args,
         bar: progress(count),
         leases: Successors::default(),
-        lookup: Lookup::default(),
-        batches_in_flight: Cell::new(0),
         done: Cell::default(),
         has_told_denial: Cell::new(false),
     };
@@ -163,10 +158,7 @@ pub(crate) fn import(args: &ImportArgs) -> Result<(), CliError> {
         check_size(&client, largest, args.if_absent).await?;
         let batches = read_batches(input, dropping).map_err(wrong);
         write_batches(batches, args.client.timeout, async |entries, stopwatch| {
-            import.batches_in_flight.update(|count| count + 1);
-            let stored = import.store(&client, entries, stopwatch).await;
-            import.batches_in_flight.update(|count| count - 1);
-            Ok(stored?)
+            Ok(import.store(&client, entries, stopwatch).await?)
         })
         .await
     });
@@ -241,19 +233,23 @@ impl Import<'_> {
         // Without leases, the compares of `--if-absent` decide alone.
         let mut present = Vec::new();
         if !self.args.if_absent || batch.values().any(|entry| entry.expiry.is_some()) {
-            match self.lookup.find(client, &batch, &self.batches_in_flight).await? {
+            match present::find(client, &batch).await? {
                 Some(pairs) => present = pairs,
                 None if self.args.if_absent => {}
                 None => counts.unreadable = self.drop_unreadable(client, &mut batch).await?,
             }
         }
         stopwatch.lap();
+        if !self.args.if_absent {
+            present::compare(client, &batch, &mut present).await?;
+            stopwatch.lap();
+        }
 
         // A put of an equal value would take a lock from its holder's lease. A line that its compare would skip
         // must not leave a lease without keys.
         for pair in &present {
             let Some(entry) = batch.get(&pair.key) else { continue };
-            if pair.is_equal && !self.args.if_absent {
+            if pair.is_equal {
                 counts.kept_leases += u64::from(pair.has_lease);
             } else if !overwrites(entry, self.args.if_absent) {
                 counts.skipped += 1;

@@ -1,132 +1,100 @@
 //! Finds out which keys of an import exist, and which of those have their value already.
 //!
-//! Reading the old values is usually cheapest: it uses the direction of the link that an import leaves idle, and
-//! costs nothing for new keys. But the old values may be thousands of times larger than the new ones. So their
-//! response has a size limit, and beyond it the servers compare the values. The memory and the traffic of an import
-//! are thus bounded by its own values.
-
-use std::cell::Cell;
+//! The old values are never read, because they may be thousands of times larger than the new ones. The servers compare
+//! them instead. The memory and the traffic of an import thus depend only on its own values.
 
 use bytes::Bytes;
-use mokv_client::{Client, Compare, Error, RangeRequest, TxnRequest};
-use tokio::sync::Notify;
+use mokv_client::etcdserverpb::TxnResponse;
+use mokv_client::{Client, Compare, Error, RangeRequest, TxnRequest, prefix_end};
 
 use super::Batch;
-use crate::cli::commands::flight::Write;
 
-/// The size of a key's revisions and lease in a response.
-const METADATA_BYTES: usize = 96;
-/// The size that a response may have beyond twice that of its batch.
-const SLACK_BYTES: usize = 16 << 10;
-/// The batches that the servers compare after a response was too large. Each such response wastes some traffic.
-const COMPARED_BATCHES: usize = 32;
+/// The size from which the start of a value is compared first. If that differs, the value is sent only in its put.
+const LARGE_VALUE_BYTES: usize = 1 << 10;
+const START_BYTES: usize = 64;
+/// The most inner transactions with two compares. etcd allows 128 for their number and the compares of one together.
+const MAX_STARTS: usize = 126;
 
 /// A key of a batch that has a value.
 pub(super) struct Present {
     pub(super) key: Bytes,
-    pub(super) is_equal: bool,
     pub(super) has_lease: bool,
+    /// [`compare`] has found the value of the batch.
+    pub(super) is_equal: bool,
 }
 
-/// Looks up the batches of an import.
-#[derive(Default)]
-pub(super) struct Lookup {
-    /// The number of next batches whose old values are not read.
-    batches_to_compare: Cell<usize>,
-    /// The number of batches that are being looked up.
-    running: Cell<usize>,
-    has_ended: Notify,
-}
-
-impl Lookup {
-    /// Returns the keys of a batch that have a value, or `None` if the user may not read them all.
-    ///
-    /// At most half of the batches `in_flight` are looked up at once. Otherwise they would all read at the same time
-    /// and then all write, and each direction of the link would be idle in turn.
-    pub(super) async fn find(
-        &self,
-        client: &Client,
-        batch: &Batch<'_>,
-        in_flight: &Cell<usize>,
-    ) -> Result<Option<Vec<Present>>, Error> {
-        while 2 * self.running.get() >= in_flight.get() {
-            self.has_ended.notified().await;
-        }
-
-        self.running.update(|count| count + 1);
-        let found = match self.read_or_compare(client, batch).await {
-            // The client repeats no transaction, but these write nothing.
-            Err(Error::OutcomeUnknown { .. }) => self.read_or_compare(client, batch).await,
-            found => found,
-        };
-        self.running.update(|count| count - 1);
-        self.has_ended.notify_waiters();
-
-        match found {
-            Err(error) if error.is_permission_denied() => Ok(None),
-            found => found.map(Some),
-        }
-    }
-
-    async fn read_or_compare(
-        &self,
-        client: &Client,
-        batch: &Batch<'_>,
-    ) -> Result<Vec<Present>, Error> {
-        // A single value may be too large for a request that compares it.
-        let is_single = batch.len() == 1;
-        if is_single || self.batches_to_compare.get() == 0 {
-            let bytes: usize = batch.values().map(|entry| 2 * entry.bytes() + METADATA_BYTES).sum();
-            let max_bytes = if is_single { usize::MAX } else { bytes + SLACK_BYTES };
-            match read(client, batch, max_bytes).await {
-                Ok(Some(present)) => return Ok(present),
-                // The servers have a limit on responses too.
-                Ok(None) | Err(Error::Invalid { .. }) => {
-                    self.batches_to_compare.set(COMPARED_BATCHES)
-                }
-                Err(error) => return Err(error),
-            }
-        }
-
-        self.batches_to_compare.update(|count| count - 1);
-        compare(client, batch).await
-    }
-}
-
-/// Returns `None` if the old values exceed `max_bytes`.
-///
-/// The reads are a transaction even for one key. A plain read would leave its member after a second, while it
-/// merely waits behind the other batches.
-async fn read(
+/// Returns the keys of a batch that have a value, or `None` if the user may not read them all.
+pub(super) async fn find(
     client: &Client,
     batch: &Batch<'_>,
-    max_bytes: usize,
 ) -> Result<Option<Vec<Present>>, Error> {
-    let reads = batch.keys().map(RangeRequest::new).fold(TxnRequest::new(), TxnRequest::then);
-    let Some(response) = client.txn_with_response_limit(reads, max_bytes).await? else {
-        return Ok(None);
+    let reads = batch.keys().map(|key| RangeRequest::new(key).keys_only());
+    let response = match read(client, reads.fold(TxnRequest::new(), TxnRequest::then)).await {
+        Err(error) if error.is_permission_denied() => return Ok(None),
+        response => response?,
     };
 
-    let present = response.pairs().filter_map(|pair| {
-        // The key of the response would keep all of its values in memory.
-        let entry = batch.get(&pair.key)?;
-        let is_equal = entry.value == pair.value;
-        Some(Present { key: entry.key.clone(), is_equal, has_lease: pair.lease != 0 })
+    let present = response.pairs().map(|pair| Present {
+        key: pair.key.clone(),
+        has_lease: pair.lease != 0,
+        is_equal: false,
     });
     Ok(Some(present.collect()))
 }
 
-async fn compare(client: &Client, batch: &Batch<'_>) -> Result<Vec<Present>, Error> {
-    let comparisons = batch.values().map(|entry| {
-        let metadata = RangeRequest::new(&entry.key).keys_only();
-        let is_equal = Compare::value(&entry.key).equals(entry.value.clone());
-        TxnRequest::new().when(is_equal).then(metadata.clone()).otherwise(metadata)
-    });
-    let response = client.txn(comparisons.fold(TxnRequest::new(), TxnRequest::then)).await?;
+/// Marks the keys that have the values of their batch.
+pub(super) async fn compare(
+    client: &Client,
+    batch: &Batch<'_>,
+    present: &mut [Present],
+) -> Result<(), Error> {
+    let value_of = |present: &Present| &batch[&present.key].value;
+    let mut candidates = Vec::new();
+    let mut large = Vec::new();
+    for present in present {
+        // A start of only 0xff has no end.
+        let is_large = value_of(present).len() >= LARGE_VALUE_BYTES && value_of(present)[0] < 0xff;
+        if is_large && large.len() < MAX_STARTS { &mut large } else { &mut candidates }
+            .push(present);
+    }
 
-    let present = batch.values().zip(response.inner()).filter_map(|(entry, inner)| {
-        let has_lease = inner.pairs().next()?.lease != 0;
-        Some(Present { key: entry.key.clone(), is_equal: inner.succeeded, has_lease })
+    let has_start = large.iter().map(|present| {
+        let start = value_of(present).slice(..START_BYTES);
+        let is_below_end = Compare::value(&present.key).less_than(Bytes::from(prefix_end(&start)));
+        TxnRequest::new().when(Compare::value(&present.key).greater_than(start)).when(is_below_end)
     });
-    Ok(present.collect())
+    let has_start = evaluate(client, has_start.collect()).await?;
+    candidates.extend(
+        large.into_iter().zip(has_start).filter_map(|(present, has)| has.then_some(present)),
+    );
+
+    let is_equal = candidates.iter().map(|present| {
+        TxnRequest::new().when(Compare::value(&present.key).equals(value_of(present).clone()))
+    });
+    let is_equal = evaluate(client, is_equal.collect()).await?;
+    for (present, is_equal) in candidates.into_iter().zip(is_equal) {
+        present.is_equal = is_equal;
+    }
+    Ok(())
+}
+
+/// Returns for each transaction whether its compares hold.
+async fn evaluate(client: &Client, mut conditions: Vec<TxnRequest>) -> Result<Vec<bool>, Error> {
+    Ok(match conditions.len() {
+        0 => Vec::new(),
+        // A value that just fits into its put would not fit into an inner transaction.
+        1 => vec![read(client, conditions.remove(0)).await?.succeeded],
+        _ => {
+            let request = conditions.into_iter().fold(TxnRequest::new(), TxnRequest::then);
+            read(client, request).await?.inner().map(|inner| inner.succeeded).collect()
+        }
+    })
+}
+
+/// Executes a transaction that writes nothing. The client cannot know that, so it does not repeat it after a failover.
+async fn read(client: &Client, request: TxnRequest) -> Result<TxnResponse, Error> {
+    match client.txn(request.clone()).await {
+        Err(Error::OutcomeUnknown { .. }) => client.txn(request).await,
+        response => response,
+    }
 }
