@@ -13,7 +13,7 @@ const MAX_GROWTH: f64 = 4.0;
 /// A limit on the size of a transfer, in any unit, that adapts to the time that responses take.
 ///
 /// It begins at the smallest size, grows while responses are quick, and halves after a slow one. A response is
-/// quick if it takes about three times the shortest round trip, so a distant server is kept busy too. The limit
+/// quick if it takes at most about five times the shortest round trip, so a distant server is kept busy too. The limit
 /// never grows to a size that would need more than 40% of the timeout at the observed rate.
 ///
 /// ```
@@ -59,7 +59,7 @@ impl AdaptiveLimit {
     pub fn observe(&mut self, limit: usize, size: usize, elapsed: Duration) {
         let round_trip = self.shortest_round_trip.map_or(elapsed, |shortest| shortest.min(elapsed));
         self.shortest_round_trip = Some(round_trip);
-        let transfer_time = (2 * round_trip + MIN_TRANSFER_TIME).min(MAX_TRANSFER_TIME);
+        let transfer_time = (4 * round_trip + MIN_TRANSFER_TIME).min(MAX_TRANSFER_TIME);
         let quick = (round_trip + transfer_time).min(self.timeout / 5 * 2);
 
         if elapsed <= quick {
