@@ -60,7 +60,7 @@ pub(super) async fn compare(
 
     let has_start = large.iter().map(|present| {
         let start = value_of(present).slice(..START_BYTES);
-        let is_below_end = Compare::value(&present.key).less_than(Bytes::from(prefix_end(&start)));
+        let is_below_end = Compare::value(&present.key).less_than(prefix_end(&start));
         TxnRequest::new().when(Compare::value(&present.key).greater_than(start)).when(is_below_end)
     });
     let has_start = evaluate(client, has_start.collect()).await?;
