@@ -130,6 +130,11 @@ fn set_aside(path: &Path, judge: impl Fn() -> Verdict) -> io::Result<()> {
     Ok(())
 }
 
+/// Returns the name that [`Verdict::Previous`] gives the file at `path`.
+pub(super) fn previous_of(path: &Path) -> PathBuf {
+    with_suffix(path, PREVIOUS)
+}
+
 /// Appends `suffix` to the name of a file, which is shortened if it leaves no room for that.
 fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let name = path.file_name().unwrap_or_default().as_bytes();
@@ -142,7 +147,7 @@ fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
 
 /// Renames a file to `NAME.previous`. Returns `None` if another command has just renamed it.
 fn rename_to_previous(path: &Path) -> io::Result<Option<PathBuf>> {
-    let previous = with_suffix(path, PREVIOUS);
+    let previous = previous_of(path);
     match fs::rename(path, &previous) {
         Ok(()) => Ok(Some(previous)),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),

@@ -56,6 +56,13 @@ async fn use_keys(addr: &str, prefix: &str) {
     run("delete @b").await.ok();
     run("delete @b").await.says(0, "no such key");
 
+    run("set leased 1 --ttl 1h").await.ok();
+    for (value, text) in [(1, "still expire"), (2, "has lost its lease")] {
+        let line = format!(r#"{{"key":"leased","value":"{value}"}}"#);
+        let mut import = command(&format!("import --endpoints {addr}"));
+        cli::run(&mut import, line.as_bytes()).await.says(0, text);
+    }
+
     let mut txn = command(&format!("txn --endpoints {addr}"));
     assert_eq!(cli::run(&mut txn, b"\nput other 1\n").await.ok(), "SUCCESS\nOK\n");
     assert_eq!(run("list @").await.ok(), format!("{prefix}a\t2\n"));

@@ -83,8 +83,10 @@ class Settings(unittest.TestCase):
         self.assertNotIn("--shards", str(member(render({"resources": {"limits": {"cpu": 16}}}))["args"]))
 
 
+OPEN_SERVICE = {"service": {"type": "LoadBalancer"}}
+
+
 class LoadBalancer(unittest.TestCase):
-    OPEN = {"service": {"type": "LoadBalancer"}}
     REFUSAL = "service.loadBalancerSourceRanges: .* List your clients' ranges"
 
     def test_ranges_are_required_unless_each_client_needs_tls_and_a_login(self):
@@ -97,9 +99,9 @@ class LoadBalancer(unittest.TestCase):
             {"tls": TLS | {"allowPlaintext": True}, "auth": AUTH},
         ]:
             with self.subTest(values), self.assertRaisesRegex(Refused, self.REFUSAL):
-                render(self.OPEN | values)
+                render(OPEN_SERVICE | values)
 
-        service = render(self.OPEN | {"tls": TLS, "auth": AUTH})["Service", "kv-mokv"]["spec"]
+        service = render(OPEN_SERVICE | {"tls": TLS, "auth": AUTH})["Service", "kv-mokv"]["spec"]
         self.assertEqual((service["type"], service.get("loadBalancerSourceRanges")), ("LoadBalancer", None))
 
     def test_only_a_load_balancer_gets_the_ranges(self):
@@ -119,7 +121,7 @@ class LoadBalancer(unittest.TestCase):
         for file in RELEASED:
             with self.subTest(file.stem):
                 with self.assertRaisesRegex(Refused, self.REFUSAL):
-                    render_reusing(file, self.OPEN)
+                    render_reusing(file, OPEN_SERVICE)
                 service = render_reusing(file, limited)["Service", "kv-mokv"]["spec"]
                 self.assertEqual(service["loadBalancerSourceRanges"], ["10.0.0.0/8"])
 

@@ -29,6 +29,7 @@ use crate::cli::file::about;
 use crate::cli::output::{Format, print_rows};
 use crate::cli::packing;
 use crate::cli::quoting::{Advice, shown};
+use present::Comparer;
 
 const IMPORT_HELP: &str = "\
 Reads the lines of `mokv export` or `mokv list -o json`; only key and value are required. Skips \
@@ -80,6 +81,7 @@ struct Import<'a> {
     args: &'a ImportArgs,
     bar: ProgressBar,
     leases: Successors,
+    comparer: Comparer,
     /// The sum of the batches that are done.
     done: Cell<Counts>,
     has_told_denial: Cell<bool>,
@@ -150,6 +152,7 @@ pub(crate) fn import(args: &ImportArgs) -> Result<(), CliError> {
         args,
         bar: progress(count),
         leases: Successors::default(),
+        comparer: Comparer::default(),
         done: Cell::default(),
         has_told_denial: Cell::new(false),
     };
@@ -241,7 +244,7 @@ impl Import<'_> {
         }
         stopwatch.lap();
         if !self.args.if_absent {
-            present::compare(client, &batch, &mut present).await?;
+            self.comparer.compare(client, &batch, &mut present).await?;
             stopwatch.lap();
         }
 

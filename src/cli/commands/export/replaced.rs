@@ -17,7 +17,7 @@ use mokv_client::{Client, KeyValue};
 use super::format::{ExportedKey, each_key};
 use crate::backup::Label;
 use crate::cli::client::Connector;
-use crate::cli::file::{Shortfall, Verdict};
+use crate::cli::file::{Shortfall, Verdict, previous_of};
 use crate::cli::packing;
 
 /// The most missing keys that are looked up in the cluster's history. A list of all could take as long as the export.
@@ -82,7 +82,8 @@ pub(super) fn judge(old: &Path, new: &NewKeys, prefix: &str, origin: &Origin) ->
         return Verdict::Keep(reason);
     }
 
-    match File::open(old).and_then(|file| judge_lines(file, new, prefix, origin)) {
+    let previous = || File::open(previous_of(old)).ok();
+    match File::open(old).and_then(|file| judge_lines(file, previous, new, prefix, origin)) {
         Ok(verdict) => verdict,
         // Another export has just renamed it.
         Err(error) if error.kind() == io::ErrorKind::NotFound => Verdict::Overwrite,
@@ -94,14 +95,14 @@ pub(super) fn is_backup(path: &Path) -> bool {
     File::open(path).is_ok_and(|file| Label::read(file).is_ok())
 }
 
-fn judge_lines(
-    old: impl Read,
+fn judge_lines<R: Read>(
+    old: R,
+    previous: impl FnOnce() -> Option<R>,
     new: &NewKeys,
     prefix: &str,
     origin: &Origin,
 ) -> io::Result<Verdict> {
-    let mut comparison = Comparison::default();
-    let other_lines = each_key(old, |line| comparison.add(line, new, prefix))?;
+    let (comparison, other_lines) = Comparison::of(old, new, prefix)?;
 
     // The file may have keys in another format, such as Consul's.
     if other_lines > 0 && !new.has_unleased {
@@ -109,10 +110,25 @@ fn judge_lines(
         let reason = format!("the new export has no keys{which}; check the prefix and the cluster");
         return Ok(Verdict::Keep(reason));
     }
-    Ok(Verdict::of(comparison.doubt(), || comparison.proof_of_loss(origin)))
+
+    // Locks and registrations change their names all the time. The doubt that this raises must not displace the last
+    // file with the lasting keys.
+    let has_lasting_keys =
+        |file| Comparison::of(file, new, prefix).is_ok_and(|(found, _)| found.unleased.is_most());
+    let doubt = comparison
+        .doubt()
+        .filter(|_| comparison.unleased.is_most() || !previous().is_some_and(has_lasting_keys));
+    Ok(Verdict::of(doubt, || comparison.proof_of_loss(origin)))
 }
 
 impl Comparison {
+    /// Reads a file. Also returns the number of its lines that are not those of an export.
+    fn of(file: impl Read, new: &NewKeys, prefix: &str) -> io::Result<(Comparison, u64)> {
+        let mut comparison = Comparison::default();
+        let other_lines = each_key(file, |line| comparison.add(line, new, prefix))?;
+        Ok((comparison, other_lines))
+    }
+
     fn add(&mut self, line: ExportedKey, new: &NewKeys, prefix: &str) {
         let is_missing = !new.has(&line.key);
         self.revision = self.revision.max(line.revision);
@@ -198,9 +214,27 @@ mod tests {
     }
 
     fn verdict(old: &str, new: &str, prefix: &str, origin: &Origin) -> &'static str {
+        verdict_beside("", old, new, prefix, origin)
+    }
+
+    fn verdict_beside(
+        previous: &str,
+        old: &str,
+        new: &str,
+        prefix: &str,
+        origin: &Origin,
+    ) -> &'static str {
         let mut keys = NewKeys::default();
         pairs(new).for_each(|pair| keys.add(&pair));
-        match judge_lines(old.as_bytes(), &keys.sorted(), prefix, origin).unwrap() {
+        match judge_lines(
+            old.as_bytes(),
+            || Some(previous.as_bytes()),
+            &keys.sorted(),
+            prefix,
+            origin,
+        )
+        .unwrap()
+        {
             Verdict::Keep(_) => "kept",
             Verdict::Previous(_) => "previous",
             Verdict::Overwrite => "overwritten",
@@ -222,6 +256,20 @@ mod tests {
         ] {
             let found = [5, 4].map(|last| verdict(&export(old), new, "", &Origin::Saved(last)));
             assert_eq!(found, [without_rollback, with_rollback], "{old} -> {new}");
+        }
+    }
+
+    #[test]
+    fn changed_locks_displace_no_previous_file_whose_lasting_keys_are_gone() {
+        for (previous, old, new, expected) in [
+            ("a b lock1", "lock2", "lock3", "overwritten"),
+            ("a b c", "a lock1 lock2", "a lock3", "overwritten"),
+            ("a lock1", "a lock2 lock3", "a lock4", "previous"),
+            ("lock1", "lock2", "lock3", "previous"),
+            ("a b", "c d", "e f", "previous"),
+        ] {
+            let found = verdict_beside(&export(previous), &export(old), new, "", &Origin::Past);
+            assert_eq!(found, expected, "{previous} -> {old} -> {new}");
         }
     }
 
