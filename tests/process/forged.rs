@@ -44,7 +44,7 @@ fn forge(
     to: &Member,
     message: &PeerMessage,
 ) -> io::Result<u8> {
-    let mut hello = BytesMut::from(&b"MOKV\x01\0\x01\x04"[..]);
+    let mut hello = BytesMut::from(&b"MOKV\x01\0\x01\x05"[..]);
     for id in [&from.status.cluster_id, &from.status.node_id, &to.status.node_id] {
         hello.put_u64_le(u64::from_str_radix(id, 16).expect("ids are hexadecimal"));
     }

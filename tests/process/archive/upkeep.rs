@@ -98,6 +98,12 @@ async fn an_ended_timeline_is_named_and_stays_until_the_operator_deletes_it() {
     let command = format!("mokv archive prune '{}' --timeline 1", archive.url);
     let warns = async || ensure(archiver.output().contains(&command), archiver.output());
     poll::until("the archiver names the timeline", READY_LIMIT, warns).await;
+    // The archiver knows the new timeline before it has stored any of it.
+    poll::until("the archive has the new timeline", READY_LIMIT, async || {
+        let status = archive.run("archive status URL").await;
+        ensure(status.stdout.contains("timeline 2:"), status.stdout)
+    })
+    .await;
     for line in ["status URL", "status URL --timeline 1", "status URL --max-age 5m", "prune URL"] {
         archive.run(&format!("archive {line}")).await.says(0, &command);
     }
