@@ -157,7 +157,7 @@ pub enum Error {
     #[error("limit of {} leases reached; nothing was done. Share leases", Limits::MAX_LEASES)]
     TooManyLeases,
     /// Leases without keys take a quarter of the memory limit. With access control, only users that hold few then get
-    /// more; without it, grants fail once the store takes 3/4 of the limit. Revoke the leases that are not needed;
+    /// more; without it, grants fail once 3/4 of the limit is in use. Revoke the leases that are not needed;
     /// `mokv lease list -o table` shows root whose they are.
     #[error(
         "leases without keys take a quarter of the memory limit; nothing was done. Revoke those that \

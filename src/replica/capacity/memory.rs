@@ -166,9 +166,10 @@ impl Capacity {
             || self.memory.stuck_ms >= EXHAUSTED_MS
     }
 
-    /// Returns whether keys and leases leave less than 1/8 of the limit before new values are refused.
-    pub(crate) fn is_nearly_exhausted(&self, store: &Store) -> bool {
-        self.memory.key_bytes(store) > self.memory.sixteenths(12)
+    /// Returns whether over 3/4 of the limit is [occupied](Capacity::occupied_bytes). That includes the program and its
+    /// buffers, which can take most of a small limit.
+    pub(crate) fn is_nearly_exhausted(&self, store: &Store, usage: Usage) -> bool {
+        self.occupied_bytes(store, usage) > self.memory.sixteenths(12)
     }
 
     /// Returns whether new values are refused in this moment, while writes of [`Usage::pending_bytes`]

@@ -311,10 +311,10 @@ impl<R> Replica<R> {
         self.persistence.disk_use().lacks_inodes
     }
 
-    /// Returns whether keys and leases take over 3/4 of the memory limit. At 7/8, new values are refused.
+    /// Returns whether over 3/4 of the memory limit is in use, beside the history. From 7/8 on, new values may be refused.
     #[must_use]
     pub fn is_store_nearly_full(&self) -> bool {
-        self.capacity.is_nearly_exhausted(self.store())
+        self.capacity.is_nearly_exhausted(self.store(), self.usage())
     }
 
     /// Returns the quota, or the memory limit if that is lower.

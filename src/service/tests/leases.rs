@@ -230,11 +230,13 @@ fn without_access_control_leases_are_refused_only_before_they_would_stop_puts() 
     const LIMIT_BYTES: usize = 4 << 20;
     let lock = || Request::Lock(LockRequest { name: "l".into(), lease: 0 });
 
-    for (key_percent, lease_percent, expected) in [
-        (0, 70, Ok(())),
-        (0, 76, Err(Error::TooManyEmptyLeases)),
-        (50, 28, Err(Error::TooManyEmptyLeases)),
-        (60, 18, Ok(())),
+    for (key_percent, lease_percent, process_percent, expected) in [
+        (0, 70, 0, Ok(())),
+        (0, 76, 0, Err(Error::TooManyEmptyLeases)),
+        (50, 28, 0, Err(Error::TooManyEmptyLeases)),
+        (60, 18, 0, Ok(())),
+        // The program and its buffers take most of a small limit.
+        (0, 28, 80, Err(Error::TooManyEmptyLeases)),
     ] {
         let mut solo = Solo::new(Limits::default(), LIMIT_BYTES).ready();
         let store = solo.service.replica.tamper_with_store();
@@ -250,6 +252,9 @@ fn without_access_control_leases_are_refused_only_before_they_would_stop_puts() 
             let id = -(id as i64);
             store.replay(Command::Lease(LeaseCommand::Grant { id, ttl_s: 3_600 }));
         }
+
+        let resident = crate::replica::Input::ResidentMemory(LIMIT_BYTES * process_percent / 100);
+        solo.service.tell(resident, solo.now_ms);
 
         let case = format!("{key_percent}% keys, {lease_percent}% leases");
         assert_eq!(solo.call::<()>(lock()), expected, "{case}");

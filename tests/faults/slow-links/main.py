@@ -76,8 +76,15 @@ class Run:
         return pairs
 
     def call(self, prefix: list[str], *words: str, stdin: str = "") -> subprocess.CompletedProcess[str]:
-        command = [*prefix, *self.mokv, *words]
-        return subprocess.run(command, input=stdin, cwd=self.box.directory, capture_output=True, text=True, timeout=600)
+        return subprocess.run(
+            [*prefix, *self.mokv, *words],
+            input=stdin,
+            cwd=self.box.directory,
+            capture_output=True,
+            text=True,
+            timeout=600,
+            check=False,
+        )
 
     def near(self, *words: str, stdin: str = "") -> str:
         """Runs a command beside the members."""

@@ -7,7 +7,7 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use mokv_client::{Client, Error, KeyValue, Pages};
 use tokio::sync::OnceCell;
@@ -15,13 +15,25 @@ use tokio::sync::OnceCell;
 use super::format::{Entry, Expiry};
 use crate::cli::commands::flight::Calls;
 
+/// The time of a page up to which the next one is read during the questions about leases. On a slower link, each
+/// would wait behind the other until its try is abandoned.
+const QUICK_PAGE: Duration = Duration::from_millis(150);
+
 /// The seconds that leases had left when an export first met them, by their ids.
 #[derive(Default)]
 pub(in crate::cli::commands) struct TimesLeft {
     seconds: BTreeMap<i64, u64>,
     /// The page that was read during the last questions.
-    ahead: Option<Result<Option<Vec<KeyValue>>, Error>>,
+    ahead: Option<TimedPage>,
     calls: Calls,
+}
+
+/// The result of reading a page, and the time that it took.
+type TimedPage = (Result<Option<Vec<KeyValue>>, Error>, Duration);
+
+async fn read_timed(pages: &mut Pages) -> TimedPage {
+    let began = Instant::now();
+    (pages.next().await, began.elapsed())
 }
 
 /// The leases that an import has granted, by the exported ids. One that has ended is `None`.
@@ -33,25 +45,28 @@ pub(super) struct Successors {
 }
 
 impl TimesLeft {
-    /// Returns the next page, once the leases of its keys are known. Reads the page after it meanwhile.
+    /// Returns the next page, once the leases of its keys are known. On a fast link, reads the page after it meanwhile.
     pub(in crate::cli::commands) async fn next_page(
         &mut self,
         client: &Client,
         pages: &mut Pages,
     ) -> Result<Option<Vec<KeyValue>>, Error> {
-        let page = match self.ahead.take() {
-            Some(read) => read?,
-            None => pages.next().await?,
+        let (page, elapsed) = match self.ahead.take() {
+            Some(read) => read,
+            None => read_timed(pages).await,
         };
+        let page = page?;
 
         let ids = page.iter().flatten().map(|pair| pair.lease);
         let unknown =
             BTreeSet::from_iter(ids.filter(|id| *id != 0 && !self.seconds.contains_key(id)));
         if !unknown.is_empty() {
             let ask = async |id| seconds_left(client, id).await.map(|seconds| (id, seconds));
-            let (answers, ahead) = tokio::join!(self.calls.each(unknown, ask), pages.next());
+            let ahead =
+                async { if elapsed <= QUICK_PAGE { Some(read_timed(pages).await) } else { None } };
+            let (answers, ahead) = tokio::join!(self.calls.each(unknown, ask), ahead);
             self.seconds.extend(answers?);
-            self.ahead = Some(ahead);
+            self.ahead = ahead;
         }
         Ok(page)
     }
