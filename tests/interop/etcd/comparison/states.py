@@ -31,6 +31,8 @@ class Subject(Member):
         super().__init__(box, name, program)
         self.clock_revision = clock_revision
         self.bumped_to = 0
+        # The revision whose deletes mökv's snapshot has omitted.
+        self.erased = 0
         self.start()
 
         requests = Requests()
@@ -134,6 +136,14 @@ def compacted_and_restored_again(subject: Subject) -> None:
     subject.compact()
     subject.restore_with_etcdutl(0)
 
+    # The snapshot of mökv lacks the name of the key that the compacted revision has deleted: docs/etcd.md.
+    subject.erased = erased = subject.last_write
+    for start, on_etcd in (erased - 1, erased), (erased, 0):
+        late = Watches(subject.server)
+        late.create(**ALL_KEYS, start_revision=start)
+        subject.server.differs(late.next().compact_revision, etcd=on_etcd, mokv=erased + 1)
+        late.call.cancel()
+
 
 # Each state, with the program that mökv's side begins with. An empty one is mökv with its own settings.
 STATES = {
@@ -180,7 +190,7 @@ def read_around(subject: Subject, *differing: int) -> None:
 def watch_around(subject: Subject) -> Watches:
     """Starts watches at all nearby revisions. Those that are compacted end at once."""
     watches = Watches(subject.server)
-    for revision in nearby(subject):
+    for revision in (it for it in nearby(subject) if it > subject.erased):
         for prev_kv in (False, True):
             if revision >= subject.compacted:
                 watches.create(**ALL_KEYS, start_revision=revision, prev_kv=prev_kv)
@@ -224,7 +234,7 @@ def compare_first_compaction(subject: Subject) -> None:
     read_around(subject)
     watch_around(subject).record_events()
 
-    requests = Requests(subject.revision(), present)
+    requests = Requests(subject.revision(), max(present, subject.erased + 1))
     for _ in range(300):
         requests.send(server, *requests.next())
     random_watches(server, requests, rounds=2)
