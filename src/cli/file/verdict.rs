@@ -12,7 +12,7 @@
 //!
 //! Keys with a lease end with their owners, so they can raise a doubt, but are no part of a proof.
 
-/// What happens to the old file. Each text gives the user the reason.
+/// The fate of the old file. Each text gives the user the reason.
 #[derive(Debug, PartialEq, Eq)]
 pub(in crate::cli) enum Verdict {
     /// It is renamed to `FILE.kept-N`, which no command removes. That also suits a file of another kind.
