@@ -58,8 +58,9 @@ pub(crate) fn start(data: &Path, tls: bool) -> Result<Store> {
         match &tls {
             None => drop(command.args(["--listen-client-urls", &client])),
             Some(TlsConfig { cert, key, trusted_ca, .. }) => {
-                let (cert_file, key_file, trusted_ca_file) =
-                    (&cert.path, &key.path, &trusted_ca.path);
+                let cert_file = &cert.path;
+                let key_file = &key.path;
+                let trusted_ca_file = &trusted_ca.path;
                 let listen = format!("{client},https://{}", encrypted[i]);
                 command
                     .args(["--listen-client-urls", &listen, "--peer-client-cert-auth"])

@@ -82,7 +82,9 @@ fn measure(mut store: Store, signal: Signal, rounds: usize) -> Result<Duration> 
     }
     members.rotate_right(store.leader_index()?);
     let has_pipelines = [MOKV, SECURE].contains(&store.name);
-    let (mut pauses, mut count, mut failed) = (Vec::new(), 0, 0);
+    let mut pauses = Vec::new();
+    let mut count = 0;
+    let mut failed = 0;
     for round in 0..rounds {
         store.leader = store.wait_for_leader()?;
         let at = store.leader_index()?;
@@ -144,7 +146,8 @@ async fn put_and_read(
     prefix: String,
     stopping: Arc<AtomicBool>,
 ) -> Result<Calls> {
-    let (mut calls, mut pipeline) = (Calls::default(), None);
+    let mut calls = Calls::default();
+    let mut pipeline = None;
     if is_piped {
         let stream = pipeline.insert(Stream::on(Connection::open(&member, PIPELINE).await?));
         stream.receive::<PipelineResponse>().await?.limits.ok_or("a pipeline has no limits")?;

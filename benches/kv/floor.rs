@@ -93,7 +93,8 @@ pub(crate) fn start(data: &Path) -> Result<Store> {
 /// Runs a member until it is killed, or another member ends.
 pub(crate) fn member(arguments: &[String]) -> Result<()> {
     let [me, directory, members @ ..] = arguments else { return Err("too few arguments".into()) };
-    let (me, mut persist) = (me.parse::<usize>()?, log(directory.as_ref())?);
+    let me = me.parse::<usize>()?;
+    let mut persist = log(directory.as_ref())?;
     // The leader listens last, so a follower's first connection is that of the leader.
     let followers = members.iter().skip(1).filter(|_| me == 0);
     let followers = followers.map(|addr| Link::new(store::wait_for_port(addr)?));
@@ -102,14 +103,17 @@ pub(crate) fn member(arguments: &[String]) -> Result<()> {
     if me > 0 {
         peers.push(Link::new(listener.accept()?.0)?);
     }
-    let (mut client, mut buffer) = (None::<Client>, vec![0; INPUT_BYTES]);
+    let mut client = None::<Client>;
+    let mut buffer = vec![0; INPUT_BYTES];
     loop {
         let first = client.as_ref().map_or(listener.as_fd(), |it| it.link.socket.as_fd());
         let sockets = [first, peers[0].socket.as_fd(), peers[peers.len() - 1].socket.as_fd()];
         let mut polled = sockets.map(|it| PollFd::new(it, PollFlags::POLLIN));
         poll(&mut polled[..=peers.len()], PollTimeout::NONE)?;
         let is_ready = polled.map(|it| it.any() == Some(true));
-        let (mut new, mut appended, mut committed) = (Puts::default(), Puts::default(), 0);
+        let mut new = Puts::default();
+        let mut appended = Puts::default();
+        let mut committed = 0;
         match &mut client {
             _ if !is_ready[0] => {}
             None => client = Client::greet(listener.accept()?.0).ok(),
@@ -159,7 +163,8 @@ fn log(directory: &Path) -> Result<impl FnMut() -> Result<()> + use<>> {
     file.sync_all()?;
     // Direct writes would otherwise pay for dropping the cached pages.
     rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)?;
-    let (block, mut next) = (Box::new(Block([1; BLOCK_BYTES])), 0);
+    let block = Box::new(Block([1; BLOCK_BYTES]));
+    let mut next = 0;
     Ok(move || {
         next = (next + 1) % BLOCKS;
         Ok(file.write_all_at(&block.0, (next * BLOCK_BYTES) as u64)?)
@@ -208,7 +213,8 @@ impl Client {
 
     /// Drops the input, and returns the number of requests that end in it.
     fn requests(&mut self) -> u32 {
-        let (input, mut requests) = (&mut self.link.input, 0);
+        let input = &mut self.link.input;
+        let mut requests = 0;
         while let Some(&[high, middle, low, kind, flags, ..]) = input.get(self.next_frame..) {
             self.next_frame += FRAME_PREFIX + u32::from_be_bytes([0, high, middle, low]) as usize;
             requests += u32::from(kind == DATA && flags == END_STREAM);

@@ -155,7 +155,8 @@ impl Load {
             tokio::time::sleep(2 * duration).await;
             Ok(())
         };
-        let (endpoints, before) = (store.endpoints()?, store.cpu()?);
+        let endpoints = store.endpoints()?;
+        let before = store.cpu()?;
         let mut times = block_on(2 * duration, self.open_loop(&endpoints, per_second.into(), end))?;
         let cpu_us = micros_each(store.cpu()? - before, times.len());
         Ok([("cpu_us", cpu_us), ("p50_ms", quantile_ms(&mut times, 0.5))])
@@ -180,7 +181,8 @@ impl Load {
         end: impl Future<Output = Result<()>>,
     ) -> Result<Vec<Duration>> {
         let clients = self.clients(self.connect(endpoints).await?, Rc::default());
-        let (began, ended) = (Instant::now(), Rc::new(Cell::new(None)));
+        let began = Instant::now();
+        let ended = Rc::new(Cell::new(None));
         let loops =
             join(clients.into_iter().map(|it| it.open_loop(began, per_second, ended.clone())));
         let end = async { end.await.map(|()| ended.set(Some(Instant::now()))) };
@@ -245,9 +247,13 @@ async fn timed<const CLOCKS: usize>(
     clocks: impl Fn() -> Result<[Duration; CLOCKS]>,
 ) -> Result<Measurement<CLOCKS>> {
     let own = || ClockId::CLOCK_PROCESS_CPUTIME_ID.now().map(Duration::from);
-    let (before, own_before, began) = (clocks()?, own()?, Instant::now());
+    let before = clocks()?;
+    let own_before = own()?;
+    let began = Instant::now();
     let clients = run(clients, end).await?;
-    let (elapsed, own_after, after) = (began.elapsed(), own()?, clocks()?);
+    let elapsed = began.elapsed();
+    let own_after = own()?;
+    let after = clocks()?;
 
     let mut latencies: Vec<_> = clients.into_iter().flat_map(|it| it.latencies).collect();
     let calls = latencies.len();
@@ -360,7 +366,8 @@ pub(crate) fn block_on<T>(planned: Duration, work: impl Future<Output = Result<T
 pub(crate) async fn join<T: 'static>(
     tasks: impl Iterator<Item = impl Future<Output = Result<T>> + 'static>,
 ) -> Result<Vec<T>> {
-    let (mut running, mut outputs) = (JoinSet::new(), Vec::new());
+    let mut running = JoinSet::new();
+    let mut outputs = Vec::new();
     for task in tasks {
         running.spawn_local(task);
     }

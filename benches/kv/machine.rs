@@ -11,7 +11,8 @@ use crate::Result;
 /// Returns the processor, the kernel and the file system of `data`.
 pub(crate) fn describe(data: &Path) -> Result<String> {
     fs::create_dir_all(data)?;
-    let (cores, processor) = (thread::available_parallelism()?, processor()?);
+    let cores = thread::available_parallelism()?;
+    let processor = processor()?;
     let kernel = fs::read_to_string("/proc/sys/kernel/osrelease")?;
     Ok(format!(
         "{cores} cores, {processor}; Linux {}; data on {}",

@@ -48,7 +48,8 @@ impl Report {
         let line = |row: &Vec<String>| {
             columns.iter().map(|i| format!("| {} ", row[*i])).collect::<String>() + "|\n"
         };
-        let (rule, body) = ("---:|".repeat(columns.len() - 1), rows.iter().map(line));
+        let rule = "---:|".repeat(columns.len() - 1);
+        let body = rows.iter().map(line);
         let text =
             format!("\n{title}\n\n{}|---|{rule}\n{}", line(&header), String::from_iter(body));
         print!("{text}");

@@ -29,11 +29,13 @@ pub(crate) struct Valkey {
 impl Valkey {
     /// Starts the servers, and waits until all have [`KEYS`] keys.
     pub(crate) fn start(data: &Path) -> Result<Valkey> {
-        let (ports, mut servers) = (free_ports(3), Vec::new());
+        let ports = free_ports(3);
+        let mut servers = Vec::new();
         let primary = format!("127.0.0.1:{}", ports[0]);
         store::empty_directory(data)?;
         for port in ports.iter().map(u16::to_string) {
-            let (directory, mut command) = (data.join(&port), Command::new("valkey-server"));
+            let directory = data.join(&port);
+            let mut command = Command::new("valkey-server");
             store::empty_directory(&directory)?;
             command.current_dir(&directory).args([
                 "--bind",
@@ -69,9 +71,13 @@ impl Valkey {
         duration: Duration,
     ) -> Result<[(&'static str, f64); 2]> {
         let cpu = || self.servers.iter().map(|it| store::cpu_of(it.id())).sum::<Result<Duration>>();
-        let (began, before, depth) = (Instant::now(), cpu()?, calls.min(DEPTH));
+        let began = Instant::now();
+        let before = cpu()?;
+        let depth = calls.min(DEPTH);
         let connection = |seed| {
-            let (addr, mut prng, mut count) = (self.primary.clone(), Prng::new(seed), 0);
+            let addr = self.primary.clone();
+            let mut prng = Prng::new(seed);
+            let mut count = 0;
             async move {
                 let mut socket = TcpStream::connect(addr).await?;
                 socket.set_nodelay(true)?;
@@ -106,14 +112,16 @@ impl Saved {
     /// Starts the server, and saves a value for each name.
     pub(crate) fn start(data: &Path, names: impl Iterator<Item = String>) -> Result<Saved> {
         store::empty_directory(data)?;
-        let (port, mut command) = (free_ports(1)[0].to_string(), Command::new("valkey-server"));
+        let port = free_ports(1)[0].to_string();
+        let mut command = Command::new("valkey-server");
         command.current_dir(data).args(["--bind", "127.0.0.1", "--port", &port, "--save", ""]);
         let server = Server::spawn(command, data.join("log"));
         let server = server.map_err(|error| format!("valkey-server: {error}"))?;
         let addr = format!("127.0.0.1:{port}");
         store::wait_for_port(&addr)?;
 
-        let (mut names, mut last) = (names.peekable(), String::new());
+        let mut names = names.peekable();
+        let mut last = String::new();
         load::block_on(LIMIT, async {
             let mut socket = TcpStream::connect(&addr).await?;
             while let Some(name) = names.peek() {
@@ -133,7 +141,8 @@ impl Saved {
 
         // The error of a server that loads is shorter than a value, so only the first byte of a reply is awaited.
         store::retry(|| {
-            let (mut socket, mut kind) = (std::net::TcpStream::connect(&self.addr)?, [0]);
+            let mut socket = std::net::TcpStream::connect(&self.addr)?;
+            let mut kind = [0];
             socket.write_all(format!("STRLEN {}\r\n", self.last).as_bytes())?;
             socket.read_exact(&mut kind)?;
             if kind == *b":" { Ok(()) } else { Err("Valkey is loading".into()) }
@@ -159,7 +168,8 @@ async fn send(
         true => ("*3\r\n$3\r\nSET", &*value, "+OK\r\n"),
         false => ("*2\r\n$3\r\nGET", "", &*value),
     };
-    let (mut commands, mut replies) = (Vec::new(), String::new());
+    let mut commands = Vec::new();
+    let mut replies = String::new();
     for key in names {
         write!(commands, "{head}\r\n${}\r\n{key}\r\n{tail}", key.len())?;
         replies += reply;

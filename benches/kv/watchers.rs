@@ -72,7 +72,8 @@ impl Watchers {
 
     /// Receives and checks one event for each watcher.
     async fn receive(mut self) -> Result<Watchers> {
-        let (mut missing, value) = (self.watched.len(), put(0).value);
+        let mut missing = self.watched.len();
+        let value = put(0).value;
         while missing > 0 {
             let response: WatchResponse = self.stream.receive().await?;
             assert!(!response.canceled, "a watch ended: {response:?}");
@@ -98,8 +99,9 @@ pub(crate) async fn delays(
     duration: Duration,
 ) -> Result<Vec<Duration>> {
     let mut writer = Connection::open(leader, PUT).await?;
-    let (end, request, mut delays) =
-        (Instant::now() + duration, put(key).encode_to_vec(), Vec::new());
+    let end = Instant::now() + duration;
+    let request = put(key).encode_to_vec();
+    let mut delays = Vec::new();
     while delays.is_empty() || Instant::now() < end {
         let began = Instant::now();
         let events = async { Ok((receive(streams).await?, began.elapsed())) };

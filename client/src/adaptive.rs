@@ -97,7 +97,8 @@ mod tests {
     /// the link was busy.
     fn transfer(limit: &mut AdaptiveLimit, kbits: f64, round_trip_ms: u64) -> (Duration, f64) {
         let mut longest = Duration::ZERO;
-        let (mut busy, mut total) = (Duration::ZERO, Duration::ZERO);
+        let mut busy = Duration::ZERO;
+        let mut total = Duration::ZERO;
         for _ in 0..30 {
             let bytes = limit.get();
             let sending = Duration::from_secs_f64(bytes as f64 * 8.0 / kbits / 1000.0);

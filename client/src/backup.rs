@@ -87,10 +87,13 @@ impl Client {
 
     /// Asks all members at once, and returns the backup of the first that reaches a quorum.
     async fn current_backup(&self, deadline: Instant) -> Result<Messages<SnapshotResponse>, Error> {
-        let (turn, mut tasks) = (Arc::new(Mutex::new(())), JoinSet::new());
+        let turn = Arc::new(Mutex::new(()));
+        let mut tasks = JoinSet::new();
         let (refusals, last_refusal) = watch::channel(String::new());
         for (position, addr) in (0..).zip(self.pool.addresses()) {
-            let (client, turn, refusals) = (self.clone(), Arc::clone(&turn), refusals.clone());
+            let client = self.clone();
+            let turn = Arc::clone(&turn);
+            let refusals = refusals.clone();
             tasks.spawn(async move {
                 sleep(HEAD_START * position).await;
                 loop {

@@ -286,7 +286,8 @@ impl Client {
     /// # Errors
     /// When no member answered in time.
     pub async fn servers_and_non_voters(&self) -> Result<(Vec<Server>, Vec<Server>), Error> {
-        let (client, learn) = (self.anonymous(), |this| self.learn_members(this));
+        let client = self.anonymous();
+        let learn = |this| self.learn_members(this);
         let mut found = client.try_until_answered(Intent::Read, learn).await?;
         // A server that no cluster has admitted knows no members, but another endpoint may.
         let mut others = self.pool.addresses().into_iter();
@@ -668,7 +669,8 @@ mod tests {
     async fn the_calls_for_one_key_change_to_etcds_api_after_one_refusal() {
         let (native_calls, mut received) = tokio::sync::mpsc::unbounded_channel();
         let addr = fake::serve(move |call| {
-            let (native_calls, path) = (native_calls.clone(), call.uri().path().to_owned());
+            let native_calls = native_calls.clone();
+            let path = call.uri().path().to_owned();
             let header = Some(ResponseHeader { revision: 7, ..<_>::default() });
             let range = move |request: RangeRequest| {
                 let value = if request.serializable { "stale" } else { "fresh" };

@@ -82,7 +82,8 @@ impl Connection {
         let state = Arc::new(State::default());
         let shared = Arc::clone(&state);
         let dial = tower::service_fn(move |uri| {
-            let (tcp, state) = (tcp.clone(), Arc::clone(&shared));
+            let tcp = tcp.clone();
+            let state = Arc::clone(&shared);
             async move {
                 if state.cluster.initialized() {
                     state.is_closed.store(true, Ordering::Release);

@@ -60,8 +60,8 @@ impl Client {
     pub async fn grant_with_id(&self, id: i64, ttl: Duration) -> Result<Lease, Error> {
         let ttl = ttl.as_secs_f64().ceil() as i64;
         self.call(Intent::Repeatable, |this| async move {
-            let (request, sent_at) =
-                (this.request(pb::LeaseGrantRequest { ttl, id }), Instant::now());
+            let request = this.request(pb::LeaseGrantRequest { ttl, id });
+            let sent_at = Instant::now();
             let granted = connect(this).lease_grant(request).await?.into_inner();
             Ok(Lease::new(granted.id, granted.ttl, sent_at))
         })
@@ -105,7 +105,8 @@ impl Client {
     /// Renews a lease in the background, four times in its time to live.
     #[must_use = "dropping it ends the renewals"]
     pub fn keep_alive(&self, mut lease: Lease) -> KeepAlive {
-        let (client, (sender, renewals)) = (self.clone(), watch::channel(lease));
+        let client = self.clone();
+        let (sender, renewals) = watch::channel(lease);
         tokio::spawn(async move {
             let renew = async {
                 loop {

@@ -146,7 +146,8 @@ impl InFlight {
         if self.is_alone {
             return None;
         }
-        let (request, bytes) = (request(), ENVELOPE_BYTES + request_bytes);
+        let request = request();
+        let bytes = ENVELOPE_BYTES + request_bytes;
         let (answer, receiver) = oneshot::channel();
         let mut state = self.pipelines.lock();
         let result_bytes = state.result_bytes;
@@ -203,7 +204,8 @@ impl Pipelines {
             return;
         }
         state.opened += 1;
-        let (number, retires_at) = (state.opened, Some(Instant::now() + MAX_AGE));
+        let number = state.opened;
+        let retires_at = Some(Instant::now() + MAX_AGE);
         state
             .open
             .insert(number, Pipeline { token: token.cloned(), retires_at, ..Pipeline::default() });
@@ -266,7 +268,8 @@ impl Pipeline {
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
-        let (now, mut calls) = (Instant::now(), Vec::with_capacity(self.queue.len()));
+        let now = Instant::now();
+        let mut calls = Vec::with_capacity(self.queue.len());
         for (request, deadline, caller) in self.queue.drain(..) {
             if caller.answer.is_closed() || deadline <= now {
                 self.bytes -= caller.bytes;
@@ -282,7 +285,8 @@ impl Pipeline {
 
 impl Running {
     async fn run(mut self, token: Option<AsciiMetadataValue>) {
-        let (pipelines, number) = (Arc::clone(&self.pipelines), self.number);
+        let pipelines = Arc::clone(&self.pipelines);
+        let number = self.number;
         let requests = futures_util::stream::poll_fn(move |cx| {
             let mut state = pipelines.lock();
             state.open.get_mut(&number).map_or(Poll::Ready(None), |it| it.poll_message(cx))

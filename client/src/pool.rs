@@ -122,7 +122,8 @@ impl Pool {
 
     /// Returns each known address once, in the order of preference for a read.
     pub(crate) fn addresses(&self) -> Vec<String> {
-        let (state, mut seen) = (self.lock(), BTreeSet::new());
+        let state = self.lock();
+        let mut seen = BTreeSet::new();
         state.candidates(Intent::Read, &self.seeds).filter(|it| seen.insert(*it)).cloned().collect()
     }
 

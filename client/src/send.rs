@@ -38,7 +38,8 @@ impl Client {
         intent: Intent,
         request: &R,
     ) -> Result<R::Response, Error> {
-        let (now, bytes) = (Instant::now(), request.encoded_len());
+        let now = Instant::now();
+        let bytes = request.encoded_len();
         let suits = self.pipelines && bytes <= MAX_CALL_BYTES && request.suits_pipeline();
         let unary = |this: Try| {
             this.channel.transfer.set_request_bytes(bytes);
@@ -92,13 +93,15 @@ impl Client {
         request: &R,
         bytes: usize,
     ) -> Option<Result<R::Response, Failure>> {
-        let (limit, addr) = (self.try_limit(intent), &call.pipelines.addr);
+        let limit = self.try_limit(intent);
+        let addr = &call.pipelines.addr;
         let session = match &self.login {
             // The wait for another call's login must leave time for the try.
             Some(login) => Some(timeout_at(began + limit / 8, login.current()).await.ok()??),
             None => None,
         };
-        let (token, deadline) = (session.as_ref().and_then(|it| it.token.as_ref()), began + limit);
+        let token = session.as_ref().and_then(|it| it.token.as_ref());
+        let deadline = began + limit;
         let ticket = call.enqueue(token, began, deadline, bytes, || request.to_call())?;
         let failure = match call.answer(ticket, deadline).await.map(|it| it.and_then(R::response)) {
             Some(Ok(response)) => return Some(Ok(response)),

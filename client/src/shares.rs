@@ -76,7 +76,8 @@ impl Client {
     /// # Errors
     /// Those of [`Client::lease_user`].
     pub async fn lease_users(&self) -> Result<BTreeMap<i64, String>, Error> {
-        let (mut users, mut from) = (BTreeMap::new(), 0);
+        let mut users = BTreeMap::new();
+        let mut from = 0;
         loop {
             let page = self.page_of_leases(from, 0).await?;
             let owned = page.leases.into_iter().filter(|lease| !lease.user.is_empty());

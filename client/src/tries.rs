@@ -87,7 +87,8 @@ impl Client {
         let options = self.pool.options();
         let mut limits = TimeLimits { silence: self.try_limit(intent), deadline };
         let mut pause = FIRST_PAUSE;
-        let (mut failed_at, mut previous) = (None::<String>, None);
+        let mut failed_at = None::<String>;
+        let mut previous = None;
         loop {
             self.verify_in_background();
             let FirstTry { addr, failure } = first.take().unwrap_or_else(|| FirstTry {
@@ -120,7 +121,8 @@ impl Client {
             if Instant::now() + pause >= deadline {
                 return Err(failure.into_error(intent));
             }
-            (failed_at, previous) = (Some(addr), Some(failure));
+            failed_at = Some(addr);
+            previous = Some(failure);
         }
     }
 
@@ -194,7 +196,8 @@ impl Client {
         F: Fn(Try) -> Fut,
         Fut: Future<Output = Result<T, tonic::Status>>,
     {
-        let (mut ended, mut logins) = (None, 0);
+        let mut ended = None;
+        let mut logins = 0;
         loop {
             let session = match &self.login {
                 Some(login) => {
@@ -212,7 +215,8 @@ impl Client {
                     if it.is_ended_by(&failure)
                         && (logins == 0 || failure.is_outdated_token() && logins < MAX_LOGINS) =>
                 {
-                    (ended, logins) = (Some(it), logins + 1);
+                    ended = Some(it);
+                    logins = logins + 1;
                 }
                 (answer, _) => return Ok(answer),
             }
@@ -341,8 +345,8 @@ impl Client {
                 client.cluster_at(&addr, connection).await.map(|cluster| (addr, cluster))
             }
         };
-        let (mut asked, client) =
-            (addrs.into_iter().map(ask).collect::<JoinSet<_>>(), self.clone());
+        let mut asked = addrs.into_iter().map(ask).collect::<JoinSet<_>>();
+        let client = self.clone();
         tokio::spawn(async move {
             let mut clusters = BTreeMap::new();
             while let Some(answer) = asked.join_next().await {

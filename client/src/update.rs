@@ -52,9 +52,11 @@ impl Client {
         key: impl AsRef<[u8]>,
         mut change: impl FnMut(Option<&[u8]>) -> Result<Option<V>, E>,
     ) -> Result<Option<Value>, E> {
-        let (key, deadline) = (key.as_ref(), Instant::now() + self.pool.options().timeout);
+        let key = key.as_ref();
+        let deadline = Instant::now() + self.pool.options().timeout;
         let mut old = self.range(RangeRequest::new(key)).await?.kvs.pop();
-        let (mut conflicts, mut backoff) = (0, Duration::ZERO);
+        let mut conflicts = 0;
+        let mut backoff = Duration::ZERO;
         loop {
             let new: Option<Bytes> = change(old.as_ref().map(|old| &old.value[..]))?.map(V::into);
             let revision = old.as_ref().map_or(0, KeyValue::revision);

@@ -179,7 +179,8 @@ impl Client {
         request.start_revision += i64::from(seeks_oldest);
         let reader = Reader { last: Some(i64::MAX), seeks_oldest, ..Reader::new(self, request) };
         let stream = reader.open().await?;
-        let (last, key) = (stream.header.revision, reader.request.key.clone());
+        let last = stream.header.revision;
+        let key = reader.request.key.clone();
         let watch = Reader { last: Some(last), ..reader }.spawn(stream);
         Ok(History { watch, revision: last.cast_unsigned(), client: self.clone(), key })
     }
@@ -350,7 +351,8 @@ impl Reader {
     }
 
     fn spawn(mut self, stream: Session) -> Watch {
-        let (client, (sender, batches)) = (self.client.clone(), mpsc::channel(1));
+        let client = self.client.clone();
+        let (sender, batches) = mpsc::channel(1);
         tokio::spawn(async move {
             tokio::select! {
                 () = sender.closed() => {}
@@ -509,7 +511,8 @@ impl Reader {
         is_unfiltered: bool,
     ) -> Result<Option<Part>, WatchError> {
         let WatchResponse { header, mut events, fragment, .. } = response;
-        let (start, progress) = (self.request.start_revision, header.unwrap_or_default().revision);
+        let start = self.request.start_revision;
+        let progress = header.unwrap_or_default().revision;
         let has_events = !events.is_empty();
         let seen = match events.last() {
             // The stream has started early.

@@ -54,8 +54,9 @@ impl Step<'_> {
                     segment.head.extent.end = position(end);
                 }
                 let extent = &mut segment.head.extent;
-                (extent.start, extent.since, extent.era) =
-                    (position(start), since.into(), era.into());
+                extent.start = position(start);
+                extent.since = since.into();
+                extent.era = era.into();
                 segment.head.steady_ms *= u64::from(!is_old);
                 let name = format!("log/{:016}.{:010}", start.0, start.1);
                 return Some((name.replace(".0000000000", ""), segment.encode()));
@@ -75,7 +76,8 @@ impl Step<'_> {
 }
 
 fuzz_target!(|input: (Vec<Step<'_>>, bool, u8)| {
-    let ((steps, is_time, number), memory) = (input, Arc::new(Memory::default()));
+    let (steps, is_time, number) = input;
+    let memory = Arc::new(Memory::default());
     let bucket: Arc<dyn Bucket> = memory.clone();
     let timeline = Timeline::new(&bucket, 1);
     for step in steps.into_iter().take(200) {

@@ -10,7 +10,8 @@ use mokv::backup::archive::{Change, Content, Events, Head, Segment};
 fn response(mut rest: Events) {
     while let Some((revision, events)) = rest.take_revision() {
         let mut head = Head::default();
-        (head.extent.start.revision, head.extent.end.revision) = (revision, revision + 1);
+        head.extent.start.revision = revision;
+        head.extent.end.revision = revision + 1;
         let changes = vec![Change { time_ms: 1, is_late: false, encoded: events.0 }];
         let content = Content { changes, ..Content::default() };
         assert_eq!(Segment::new(head, &content).content(), Ok(content));

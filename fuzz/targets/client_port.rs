@@ -15,7 +15,9 @@ use std::time::Duration;
 
 use libfuzzer_sys::fuzz_target;
 use mokv::rpc::Scheme;
-use mokv::rpc::client::{Backend, CallEnd, ClientAcceptor, Observer, PortConfig, Router, Services, serve};
+use mokv::rpc::client::{
+    Backend, CallEnd, ClientAcceptor, Observer, PortConfig, Router, Services, serve,
+};
 use mokv::runtime::{Address, Listener};
 use mokv::service::{CallId, Input, Limits, Method};
 use mokv::{gossip, raft, replica, service, storage, store, types};
@@ -38,7 +40,8 @@ async fn run(started: Sender<SocketAddr>) {
     let member = Rc::new(Member { solo, router: Router::new(0) });
     let listeners = vec![(listener, Services::api(Scheme::Plaintext))];
     let mut acceptor = ClientAcceptor::new(limits.max_connections, Vec::new());
-    let serving = serve(acceptor.add_executor(), member, Rc::new(Ignored), PortConfig::default(), limits);
+    let serving =
+        serve(acceptor.add_executor(), member, Rc::new(Ignored), PortConfig::default(), limits);
     let accepting = acceptor.run(listeners, Default::default(), std::future::pending());
     futures_lite::future::zip(accepting, serving).await;
 }

@@ -79,7 +79,8 @@ fn sound_directory() -> CrashDisk {
         execute(&mut disk, storage.snapshot_begin(source, meta.index));
         let start = HistoryStart { format: Format::LATEST, revision: Revision(1) };
         let mut snapshot = SnapshotEncoder::new(CLUSTER, &meta, Some(start));
-        let (key, value) = ("key".into(), "value".into());
+        let key = "key".into();
+        let value = "value".into();
         let early = snapshot.push(&KeyValue { key, value, mod_revision: 2, ..KeyValue::default() });
         assert!(early.is_none(), "one item fills no piece");
         let written = storage.snapshot_write(source, 0, snapshot.finish());

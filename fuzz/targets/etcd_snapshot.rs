@@ -11,15 +11,16 @@ use mokv::backup::{Backup, EtcdLog, Kind, Label, StoredCluster, Target, load};
 
 /// The snapshot without its SHA-256, which would only take time.
 static INTACT: LazyLock<Vec<u8>> = LazyLock::new(|| {
-    let (packed, mut file) =
-        (include_bytes!("../../tests/fixtures/import/users-3.7.db.gz"), Vec::new());
+    let packed = include_bytes!("../../tests/fixtures/import/users-3.7.db.gz");
+    let mut file = Vec::new();
     GzDecoder::new(&packed[..]).read_to_end(&mut file).expect("it is gzip");
     file.truncate(file.len() - 32);
     file
 });
 
 fuzz_target!(|input: (u16, Vec<(u32, &[u8])>)| {
-    let ((cut_bytes, edits), mut file) = (input, INTACT.clone());
+    let (cut_bytes, edits) = input;
+    let mut file = INTACT.clone();
     let mut log = EtcdLog::after(cut_bytes.into());
     edits.iter().for_each(|(_, file)| log.read(*file).expect("it is in memory"));
     for (offset, bytes) in edits {

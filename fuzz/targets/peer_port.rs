@@ -25,7 +25,8 @@ fuzz_target!(|input: &[u8]| {
 async fn run(started: Sender<SocketAddr>) {
     let listeners = vec![(SocketAddr::from(([127, 0, 0, 1], 0)).into(), Scheme::Plaintext)];
     let host = Default::default();
-    let config = PeerConfig { listeners, host, node: NodeId(1), seed: 1, tls: None, tunnel_from: None };
+    let config =
+        PeerConfig { listeners, host, node: NodeId(1), seed: 1, tls: None, tunnel_from: None };
     let transport = PeerTransport::start(config, Rc::new(Ignored)).expect("a free port");
     transport.set_cluster(ClusterId(7));
     started.send(transport.local_addr().expect("it has a port")).expect("the fuzzer waits");
@@ -40,7 +41,8 @@ impl PeerEvents for Ignored {
     fn receiving(&self, _from: NodeId, _since: std::time::Duration) {}
     fn dial_refused(&self, _peer: NodeId) {}
     fn foreign_dial(&self, dial: ForeignDial) -> Option<Predecessor> {
-        let (cluster, node) = (dial.cluster.0, dial.to.0);
+        let cluster = dial.cluster.0;
+        let node = dial.to.0;
         node.is_multiple_of(2).then(|| Predecessor { cluster, node, ..Default::default() })
     }
     fn link_up(&self, _peer: NodeId) {}

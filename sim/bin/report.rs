@@ -85,7 +85,8 @@ pub(crate) fn counts(tally: &Tally) -> impl Iterator<Item = (&'static str, u64)>
 
 /// Formats a simulated duration.
 pub(crate) fn simulated(ms: u64) -> String {
-    let (minutes, seconds) = (ms / 60_000, ms % 60_000 / 1_000);
+    let minutes = ms / 60_000;
+    let seconds = ms % 60_000 / 1_000;
     if minutes == 0 {
         format!("{:.1} s", ms as f64 / 1e3)
     } else if minutes < 60 {

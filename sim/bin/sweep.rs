@@ -100,7 +100,9 @@ pub(crate) fn sweep(args: &Args) -> bool {
 /// Runs seeds one after the other until one violates `property`, or until too many have violated
 /// others. Prints the result as a line of JSON, and returns whether no seed failed.
 pub(crate) fn first_failure(args: &Args, property: &str) -> bool {
-    let (mut seeds, mut detail, mut others) = (0, None, Vec::new());
+    let mut seeds = 0;
+    let mut detail = None;
+    let mut others = Vec::new();
     while detail.is_none() && seeds < args.seeds && (others.len() as u64) < args.max_failures {
         match hunt(args.plan(args.start + seeds), property).violation {
             Some(violation) if violation.property.name() == property => {
@@ -142,7 +144,8 @@ fn examine(plan: Plan, run: impl Fn(Plan, Trace) -> Outcome, mut send: impl FnMu
     let property = |outcome: &Outcome| outcome.violation.as_ref().map(|found| found.property);
     let began = thread_cpu();
     let outcome = run(plan.clone(), Trace::silent());
-    let (violated, trace_hash) = (property(&outcome), outcome.trace_hash);
+    let violated = property(&outcome);
+    let trace_hash = outcome.trace_hash;
     send(Finding::Run(Box::new(Done { outcome, cpu: thread_cpu() - began })));
     if violated.is_some() {
         let again = run(plan.clone(), Trace::readable(None));
@@ -228,7 +231,9 @@ mod tests {
 
     #[test]
     fn a_failure_is_counted_before_its_plan_runs_again() {
-        let (runs, mut totals, mut is_shrunk) = (Cell::new(0), Totals::default(), false);
+        let runs = Cell::new(0);
+        let mut totals = Totals::default();
+        let mut is_shrunk = false;
         let fail = |plan, _| {
             runs.update(|count| count + 1);
             Outcome {

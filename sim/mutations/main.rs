@@ -250,7 +250,8 @@ fn hunt_all(mutations: &[Mutation]) -> Vec<Hunt> {
                     let number = next.fetch_add(1, Ordering::Relaxed);
                     let Some(mutation) = mutations.get(number) else { return };
                     let hunt = hunt(mutation);
-                    let (name, catcher) = (&mutation.name, mutation.catcher());
+                    let name = &mutation.name;
+                    let catcher = mutation.catcher();
                     println!("{name:<32} {:>4} seeds  {catcher}: {}", hunt.seeds, hunt.outcome());
                     hunts.lock().expect("no thread panics").insert(number, hunt);
                 }

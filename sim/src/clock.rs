@@ -31,7 +31,8 @@ impl Clock {
     /// Draws a clock with a drift, a skew, or neither.
     pub(super) fn draw(drifts: bool, is_skewed: bool, prng: &mut Prng) -> Clock {
         let mut around_zero = |most: u64| prng.below(2 * most + 1) as i64 - most as i64;
-        let (drift, skew) = (around_zero(MAX_DRIFT_PPM), around_zero(MAX_SKEW_MS));
+        let drift = around_zero(MAX_DRIFT_PPM);
+        let skew = around_zero(MAX_SKEW_MS);
         Clock {
             drift_ppm: if drifts { drift } else { 0 },
             skew_ms: if is_skewed { skew } else { 0 },

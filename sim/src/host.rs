@@ -446,7 +446,8 @@ impl Host {
         let config = self.config(&start.launch, plan, now_us);
         let Launch { storage, recovered, seeds, facts, .. } = start.launch;
         let replica::StartFacts { is_healing, restored, .. } = facts;
-        let (id, snapshot) = (storage.identity().node, recovered.snapshot.clone());
+        let id = storage.identity().node;
+        let snapshot = recovered.snapshot.clone();
         self.seeds = seeds;
         let now_ms = self.clock.steady_ms(now_us);
         let mut replica = Replica::new(config, storage, recovered, now_ms);
@@ -471,7 +472,8 @@ impl Host {
             }
         }
         let mut server = Server::new(id, replica, limits(plan), plan);
-        (server.is_healing, server.is_restored) = (is_healing, restored.is_some());
+        server.is_healing = is_healing;
+        server.is_restored = restored.is_some();
         self.process = Process::Running(Box::new(server));
         Ok(snapshot)
     }
@@ -501,7 +503,8 @@ impl Host {
 
     /// Returns the configuration that a server derives, with small sizes and the release of this machine.
     fn config(&mut self, launch: &Launch, plan: &Plan, now_us: u64) -> replica::Config {
-        let (addr, unix_ms) = (self.own_addr(), self.clock.wall_ms(now_us));
+        let addr = self.own_addr();
+        let unix_ms = self.clock.wall_ms(now_us);
         let derived = self.settings(plan).config(launch, addr, unix_ms, || self.prng.next_u64());
         if plan.has_real_limits {
             let tuning = replica::Tuning { traces: true, ..derived.tuning };

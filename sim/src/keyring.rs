@@ -34,7 +34,8 @@ impl Keyring {
             (_, 0) => Caller::Nobody,
             ([.., last], 1) => {
                 // This character is a part of the signature.
-                let (mut forged, at) = (last.clone(), last.len() - 4);
+                let mut forged = last.clone();
+                let at = last.len() - 4;
                 forged.replace_range(at..=at, if last[at..].starts_with('A') { "B" } else { "A" });
                 Caller::Token(forged)
             }

@@ -346,7 +346,8 @@ impl Model {
     }
 
     fn txn(&mut self, request: &TxnRequest) -> Result<TxnResponse, StoreError> {
-        let (before, changes) = (self.revision, self.changes.len());
+        let before = self.revision;
+        let changes = self.changes.len();
         let response = self.execute(request, before);
         let fits = self.check_quotas(before);
         let response = response.and_then(|response| fits.map(|()| response));

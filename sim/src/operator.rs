@@ -75,7 +75,8 @@ pub(crate) fn act(world: &mut World) -> Result<(), Violation> {
 impl Operator<'_> {
     /// Creates an operator who wants the cluster that the clients use, and has a backup of it.
     pub(crate) fn new(world: &mut World) -> Operator<'_> {
-        let (wanted, newest) = (world.watch.followed_genesis(), world.watch.newest_genesis());
+        let wanted = world.watch.followed_genesis();
+        let newest = world.watch.newest_genesis();
         let backup = world.leader().and_then(|leader| world.save(leader));
         Operator {
             prng: Prng::new(world.prng.next_u64()),
@@ -121,7 +122,8 @@ impl Operator<'_> {
     fn look(&mut self) {
         let World { watch, hosts, is_fragile, .. } = &mut *self.world;
         if std::mem::replace(&mut self.newest, watch.newest_genesis()) != self.newest {
-            (self.wanted, *is_fragile) = (self.newest, true);
+            self.wanted = self.newest;
+            *is_fragile = true;
         }
         let is_new = watch.followed_genesis() != self.wanted;
         if watch.follow(self.wanted) && is_new && !watch.is_unattended {

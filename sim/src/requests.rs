@@ -61,10 +61,8 @@ impl Requests {
     /// Draws a request for a call. Most calls have two methods.
     pub(super) fn request(&mut self, call: Call) -> service::Request {
         use service::Request as To;
-        let (key, stale) = (
-            call.key().as_ref().map_or_default(Key::to_string),
-            matches!(call, Call::StaleGet { .. }),
-        );
+        let key = call.key().as_ref().map_or_default(Key::to_string);
+        let stale = matches!(call, Call::StaleGet { .. });
         match (call, self.prng.below(2) == 0) {
             (Call::Set { value, .. }, true) => {
                 To::Set(api::SetRequest { key, value: encode_value(value, self.value_bytes) })
@@ -149,8 +147,12 @@ impl Requests {
         let (key, range_end) = self.bounds(b"kt");
         let is_rare = |prng: &mut Prng| prng.below(4) == 0;
         let prng = &mut self.prng;
-        let (has_limit, has_order, has_filter) = (is_rare(prng), is_rare(prng), is_rare(prng));
-        let (keys_only, count_only, is_earlier) = (is_rare(prng), is_rare(prng), is_rare(prng));
+        let has_limit = is_rare(prng);
+        let has_order = is_rare(prng);
+        let has_filter = is_rare(prng);
+        let keys_only = is_rare(prng);
+        let count_only = is_rare(prng);
+        let is_earlier = is_rare(prng);
         let sort_target = if has_order { self.prng.below(5) as i32 } else { 0 };
         RangeRequest {
             key,

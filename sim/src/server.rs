@@ -398,7 +398,8 @@ impl Server {
     }
 
     fn handle(&mut self, input: Input, turn: &mut Turn<'_>) {
-        let (service, now_ms) = (&mut self.service, turn.now_ms);
+        let service = &mut self.service;
+        let now_ms = turn.now_ms;
         match input {
             Input::Replica(input) => service.tell(input, now_ms),
             Input::PushPull { from, origin, bytes } => {
@@ -571,7 +572,9 @@ impl Server {
     fn end_with(&mut self, ending: Ending, turn: &mut Turn<'_>) {
         let drains = matches!(ending, Ending::Removed(_));
         self.why = Exit::Ended { ending, is_wanted: !self.is_dismissed };
-        (self.is_stopping, self.is_stopped, self.is_fenced) = (true, true, !drains);
+        self.is_stopping = true;
+        self.is_stopped = true;
+        self.is_fenced = !drains;
         turn.actions.extend((!drains).then(|| Action::Exit(self.why.clone())));
     }
 

@@ -242,7 +242,8 @@ impl Workload {
         self.stop(now_us);
         self.checked.get_or_insert(std::mem::replace(&mut self.history, History::new()));
         self.clients.truncate(clients);
-        (self.began_us, self.duration_us) = (now_us, RESUMED_US);
+        self.began_us = now_us;
+        self.duration_us = RESUMED_US;
         self.max_requests = RESUMED_REQUESTS;
     }
 

@@ -408,7 +408,8 @@ impl World {
         };
         server.run(&mut turn);
         let unit_us = self.plan.work_us.min(if turn.is_calm { CALM_WORK_US } else { u64::MAX });
-        let (actions, work_us) = (turn.actions, turn.work * unit_us * speeds.core_parts.max(1));
+        let actions = turn.actions;
+        let work_us = turn.work * unit_us * speeds.core_parts.max(1);
         host.busy_until_us = self.now_us + work_us;
         self.tally.work_us += work_us;
         let deadline_us = host.clock.true_us(server.service.next_deadline_ms());

@@ -24,7 +24,8 @@ impl Oversized {
     /// Returns `None` if a store can hold this key and value.
     #[must_use]
     pub fn of(key: &[u8], value: &[u8]) -> Option<Oversized> {
-        let (key_bytes, value_bytes) = (key.len(), value.len());
+        let key_bytes = key.len();
+        let value_bytes = value.len();
         let is_oversized = key_bytes > MAX_KEY_BYTES || value_bytes > MAX_TXN_BYTES;
         is_oversized.then(|| Oversized { shown_key: shown(key), key_bytes, value_bytes })
     }

@@ -24,7 +24,8 @@ pub(crate) struct Decoder {
 
 impl Default for Decoder {
     fn default() -> Decoder {
-        let (digest, snapshot) = (Context::new(&SHA256), SnapshotDecoder::new());
+        let digest = Context::new(&SHA256);
+        let snapshot = SnapshotDecoder::new();
         Decoder { rest: Vec::new(), bytes: 0, digest, snapshot }
     }
 }
@@ -51,7 +52,8 @@ impl Decoder {
         if has_digest && digest.as_ref() != self.rest {
             return Err(Error::Hash);
         }
-        let (revision, cluster) = (meta.revision.0, cluster.to_string());
+        let revision = meta.revision.0;
+        let cluster = cluster.to_string();
         let hash = u64::from_le_bytes(*digest.as_ref().first_chunk().expect("32 bytes"));
         Ok((Summary { revision, versions, bytes: self.bytes, cluster, etcd: None }, hash))
     }
@@ -101,7 +103,8 @@ impl<R: Read + Seek> Reader<R> {
 
     fn decode(&mut self) -> Result<Option<SnapshotPart>, Error> {
         loop {
-            let (part, left_bytes) = (self.decoder.next_part()?, self.len_bytes - self.read_bytes);
+            let part = self.decoder.next_part()?;
+            let left_bytes = self.len_bytes - self.read_bytes;
             if part.is_some() || left_bytes == 0 {
                 return Ok(part);
             }
@@ -123,7 +126,8 @@ impl<R: Read + Seek> Reader<R> {
 
 impl<R: Read + Seek> PartReader for Reader<R> {
     fn rewind(&mut self) -> Result<(), Error> {
-        (self.read_bytes, self.decoder) = (0, Decoder::default());
+        self.read_bytes = 0;
+        self.decoder = Decoder::default();
         Ok(self.file.rewind()?)
     }
 
@@ -145,6 +149,7 @@ pub(super) fn label(file: impl Read + Seek) -> Result<Label, Error> {
     let Some(SnapshotPart::Header { cluster, meta, .. }) = reader.decode()? else {
         return Err(Error::NoBackup);
     };
-    let (cluster, revision) = (cluster.to_string(), meta.revision.0);
+    let cluster = cluster.to_string();
+    let revision = meta.revision.0;
     Ok(Label { cluster, revision, has_hash: reader.has_digest(), last_change: None })
 }

@@ -59,7 +59,8 @@ impl<'a> Pages<'a> {
                 && version.mod_revision.cast_unsigned() <= self.revision
         };
 
-        let (mut page, knows_renewals) = (Page::default(), !backup.is_replayed());
+        let mut page = Page::default();
+        let knows_renewals = !backup.is_replayed();
         for part in backup.parts(progress)? {
             match part? {
                 SnapshotPart::Items(versions) => {

@@ -92,7 +92,8 @@ pub(super) fn plan(survey: &Survey, target: &Target) -> Result<Plan, Error> {
 
 /// Returns the warnings about data beyond mökv's limits, or refuses it.
 fn check_limits(survey: &Survey, target: &Target) -> Result<Vec<String>, Error> {
-    let (is_from_etcd, mut warnings) = (survey.format.is_none(), Vec::new());
+    let is_from_etcd = survey.format.is_none();
+    let mut warnings = Vec::new();
     let refuse = |why: String| Err(Error::Limit(why));
     if let Some(cause) = &survey.auth_excess {
         return refuse(format!("{cause}; change this in etcd, and save a new snapshot"));

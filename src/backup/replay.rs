@@ -87,9 +87,11 @@ impl Replay {
         ttls: &BTreeMap<i64, u64>,
     ) -> usize {
         let [least, most] = [Lease::MIN_TTL_S, Lease::MAX_TTL_S].map(i64::cast_unsigned);
-        let (mut leases, mut count) = (BTreeMap::new(), keys.leases.len());
+        let mut leases = BTreeMap::new();
+        let mut count = keys.leases.len();
         for key in keys.iter().filter(|key| key.lease != 0 && key.position > covered) {
-            let (ttl_s, is_new) = (ttls.get(&key.lease).copied().unwrap_or(0), keys.is_orphan(key));
+            let ttl_s = ttls.get(&key.lease).copied().unwrap_or(0);
+            let is_new = keys.is_orphan(key);
             if ttl_s > 0 || is_new {
                 let lease = Lease { id: key.lease, ttl_s: ttl_s.clamp(least, most), left_ms: None };
                 count += usize::from(leases.insert(lease.id, lease).is_none() && is_new);

@@ -58,7 +58,8 @@ impl Selection {
                     let start = HistoryStart { format, revision: Revision(first) };
                     // The first format is always compacted to its revision.
                     *compacted = (format > Format::FIRST).then_some(start);
-                    (meta.revision, *keys) = (Revision(last), self.plan.keys.unwrap_or(*keys));
+                    meta.revision = Revision(last);
+                    *keys = self.plan.keys.unwrap_or(*keys);
                 }
                 SnapshotPart::Items(items) if compacts => self.compact(items)?,
                 SnapshotPart::Leases(leases) if restarts_leases => {

@@ -113,7 +113,8 @@ impl Sizes {
         self.versions += 1;
         self.max_value_bytes = self.max_value_bytes.max(item.value.len());
         self.oversized.add(item);
-        let (is_delete, replaced_bytes) = (item.version == 0, keys.add(item, memory_bytes, state));
+        let is_delete = item.version == 0;
+        let replaced_bytes = keys.add(item, memory_bytes, state);
         if replaced_bytes == Some(0) || is_delete && version.is_none() {
             self.first = self.first.max(revision);
         } else if revision > self.first {
@@ -169,7 +170,8 @@ impl LiveKeys {
 
     /// Adds the next version. Returns the memory of the one that it replaces.
     fn add(&mut self, item: &KeyValue, memory_bytes: usize, state: StateHash) -> Option<usize> {
-        let (hashed, entry_bytes) = (hash(&item.key), item.key.len() + SURVEYED_KEY_BYTES);
+        let hashed = hash(&item.key);
+        let entry_bytes = item.key.len() + SURVEYED_KEY_BYTES;
         let old = self.table.find_entry(hashed, |it| *it.key == *item.key).ok();
         let (key, old_bytes) =
             old.map(|it| it.remove().0).map(|it| (it.key, it.memory_bytes)).unzip();

@@ -90,8 +90,8 @@ fn outcome(backup: Backup, target: &Target) -> String {
         Err(Error::Limit(_) | Error::Bump(_)) => return "refused".to_owned(),
         restored => restored.expect("it is intact"),
     };
-    let (store, warned) =
-        (load(parts).expect("it is intact"), ", warned".repeat(plan.warnings.len()));
+    let store = load(parts).expect("it is intact");
+    let warned = ", warned".repeat(plan.warnings.len());
     format!("{} keys, {}-{}{warned}", store.len(), store.compacted(), store.revision())
 }
 
@@ -212,7 +212,8 @@ fn a_watch_may_start_at_a_bumped_revision_also_after_a_backup_in_either_format()
 
 #[test]
 fn oversized_keys_matter_only_to_mokv() {
-    let (long, large) = (&*"k".repeat(MAX_KEY_BYTES + 1), MAX_TXN_BYTES + 1);
+    let long = &*"k".repeat(MAX_KEY_BYTES + 1);
+    let large = MAX_TXN_BYTES + 1;
     let skipping = Target { skips_oversized: true, ..member(usize::MAX) };
     for (writes, strict, skipped) in [
         ([("a", 1), (&long[1..], 1), ("b", 1)], "3 keys, 0-4", "3 keys, 0-4"),
@@ -276,7 +277,9 @@ fn listed(
     revision: u64,
     max_page_bytes: usize,
 ) -> (Vec<(KeyValue, Option<u64>)>, usize) {
-    let (mut pages, mut keys, mut count) = (Pages::new(b"p/", revision, max_page_bytes), vec![], 0);
+    let mut pages = Pages::new(b"p/", revision, max_page_bytes);
+    let mut keys = vec![];
+    let mut count = 0;
     while let Some(page) = pages.next(backup, quiet).expect("it is intact") {
         keys.extend(page.into_keys());
         count += 1;
@@ -293,12 +296,13 @@ fn pages_of_any_size_have_the_keys_of_each_revision_in_order() {
     let items = history(&writes);
 
     for (kind, logged) in [(Kind::Mokv, None), (Kind::Etcd, None), (Kind::Mokv, Some(20))] {
-        let (mut backup, mut model) = (source(kind, logged, &items), BTreeMap::new());
+        let mut backup = source(kind, logged, &items);
+        let mut model = BTreeMap::new();
         for item in &items {
             model.insert(item.key.clone(), (item.clone(), None));
             model.retain(|key, (pair, _)| key.starts_with(b"p/") && pair.version > 0);
-            let (expected, revision) =
-                (Vec::from_iter(model.values().cloned()), item.mod_revision.cast_unsigned());
+            let expected = Vec::from_iter(model.values().cloned());
+            let revision = item.mod_revision.cast_unsigned();
 
             assert_eq!(listed(&mut backup, revision, usize::MAX), (expected.clone(), 1));
             assert_eq!(listed(&mut backup, revision, 1500).0, expected);
@@ -311,7 +315,8 @@ fn pages_of_any_size_have_the_keys_of_each_revision_in_order() {
 #[test]
 fn a_listed_lease_has_the_time_that_a_restore_gives_it() {
     let mut items = history(&[("p/living", 1), ("p/was-ended", 1), ("other", 1), ("other", 1)]);
-    (items[0].lease, items[1].lease) = (LEASE.id, LEASE.id + 1);
+    items[0].lease = LEASE.id;
+    items[1].lease = LEASE.id + 1;
     for (logged, seconds) in [(None, 20), (Some(2), LEASE.ttl_s)] {
         let keys = listed(&mut source(Kind::Mokv, logged, &items), 3, usize::MAX).0;
         assert_eq!(Vec::from_iter(keys.iter().map(|key| key.1)), [Some(seconds), Some(0)]);

@@ -305,7 +305,8 @@ mod tests {
     #[test]
     fn a_key_goes_back_unless_it_was_written_later() {
         // history -> without `until`, until 20, the same from an older backup, until 20 and --overwrite
-        let (skip, ended) = (Some(SkipWritten), Some(SkipEnded));
+        let skip = Some(SkipWritten);
+        let ended = Some(SkipEnded);
         for (history, expected) in [
             ("5=a", [None; 4]),
             ("5=a 15=", [Some(Create); 4]),

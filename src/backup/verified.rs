@@ -52,7 +52,8 @@ impl Backup {
         let mut source = Box::new(native::Reader::open(file)?);
         let (summary, hash, survey) =
             source.verify(|done, all| progress("verifying", done, all))?;
-        let (warnings, max_table_bytes) = (Vec::new(), usize::MAX);
+        let warnings = Vec::new();
+        let max_table_bytes = usize::MAX;
         Ok(Backup { summary, warnings, hash, live_hash: hash, source, survey, max_table_bytes })
     }
 
@@ -74,7 +75,9 @@ impl Backup {
                 orphans.count()
             )
         }));
-        let (revision, versions, leases) = (reader.revision(), sizes.versions, keys.leases.len());
+        let revision = reader.revision();
+        let versions = sizes.versions;
+        let leases = keys.leases.len();
         // Unlike the hash of the file, this is the same after each restore by `etcdutl`.
         let numbers = [revision, compacted, auth_revision, contents.leases];
         let hash = numbers.iter().fold(sizes.hash.0, |hash, it| hash.rotate_left(16) ^ it);
@@ -201,7 +204,8 @@ impl Backup {
         target: &Target,
         progress: impl Progress,
     ) -> Result<(Plan, Parts), Error> {
-        let (plan, bytes) = (self.plan(target)?, self.summary.bytes);
+        let plan = self.plan(target)?;
+        let bytes = self.summary.bytes;
         let progress = move |done| progress("restoring", done, bytes);
         Ok((plan.clone(), select(self.source, plan, progress)?))
     }

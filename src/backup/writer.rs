@@ -31,10 +31,12 @@ pub fn save(
 ) -> io::Result<()> {
     let meta = SnapshotMeta { revision: store.revision(), ..meta };
     let encoder = Encoder::new(kind, cluster, &meta, store.history_start(), store.len());
-    let (mut writer, mut view) = (Writer::new(encoder), store.open_snapshot(Reader::Server));
+    let mut writer = Writer::new(encoder);
+    let mut view = store.open_snapshot(Reader::Server);
     loop {
         let page = store.next_page(&mut view, PIECE_BYTES as usize).expect("the view is open");
-        let (is_last, written) = (page.is_last, writer.write(page, out));
+        let is_last = page.is_last;
+        let written = writer.write(page, out);
         if is_last || written.is_err() {
             store.close(&view);
             return written;

@@ -87,7 +87,8 @@ pub(super) fn replace_or_keep<T>(
     write: impl FnOnce(&NamedTempFile) -> Result<T, CliError>,
     judge: impl Fn(&Path, &Path, &T) -> Verdict,
 ) -> Result<T, CliError> {
-    let (dir, failed) = (directory_of(path), |error: io::Error| about(path, error));
+    let dir = directory_of(path);
+    let failed = |error: io::Error| about(path, error);
     let part =
         tempfile::Builder::new().prefix(PART.0).suffix(PART.1).tempfile_in(dir).map_err(failed)?;
     let result = write(&part)?;

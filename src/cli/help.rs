@@ -74,7 +74,8 @@ const ETCDCTL: &[(&str, &str, &str)] = &[
 /// Replaces the list of commands by [`GROUPS`]. clap has headings only for flags. `-h` omits the
 /// server's options, which would push the commands off the screen.
 pub(super) fn grouped(program: Command) -> Command {
-    let (header, literal) = (program.get_styles().get_header(), program.get_styles().get_literal());
+    let header = program.get_styles().get_header();
+    let literal = program.get_styles().get_literal();
     let width = program.get_subcommands().map(|it| it.get_name().len()).max().unwrap_or(0);
     let mut template = "{about-with-newline}\n{usage-heading} {usage}\n\n".to_owned();
     for (heading, names) in GROUPS {

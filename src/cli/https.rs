@@ -49,7 +49,8 @@ pub(super) fn agent(config: ConfigBuilder<AgentScope>) -> Result<ureq::Agent, St
 
 /// Returns an agent that trusts the certificates of a PEM bundle, or `None` if it has no usable one.
 pub(super) fn trusting(config: ConfigBuilder<AgentScope>, bundle: &[u8]) -> Option<ureq::Agent> {
-    let (mut roots, provider) = (RootCertStore::empty(), Arc::new(crypto_provider()));
+    let mut roots = RootCertStore::empty();
+    let provider = Arc::new(crypto_provider());
     let trusted = Vec::from_iter(CertificateDer::pem_slice_iter(bundle).flatten());
     roots.add_parsable_certificates(trusted.clone());
     let chains = WebPkiServerVerifier::builder_with_provider(roots.into(), provider.clone());
@@ -209,11 +210,11 @@ mod tests {
     const HOST: &str = "127.0.0.1";
 
     fn self_signed(name: &str, is_ca: IsCa, [from, until]: [i32; 2]) -> (String, String) {
-        let (mut params, key) =
-            (CertificateParams::new([name.to_owned()]).unwrap(), KeyPair::generate().unwrap());
+        let mut params = CertificateParams::new([name.to_owned()]).unwrap();
+        let key = KeyPair::generate().unwrap();
         params.is_ca = is_ca;
-        (params.not_before, params.not_after) =
-            (date_time_ymd(from, 1, 1), date_time_ymd(until, 1, 1));
+        params.not_before = date_time_ymd(from, 1, 1);
+        params.not_after = date_time_ymd(until, 1, 1);
         (params.self_signed(&key).unwrap().pem(), key.serialize_pem())
     }
 
@@ -238,7 +239,8 @@ mod tests {
     #[test]
     fn a_bucket_needs_a_valid_certificate_that_is_trusted_or_has_a_trusted_issuer() {
         const CA: IsCa = IsCa::Ca(BasicConstraints::Unconstrained);
-        let (ours, other) = (Authority::new("ours").unwrap(), Authority::new("other").unwrap());
+        let ours = Authority::new("ours").unwrap();
+        let other = Authority::new("other").unwrap();
         let junk = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n";
         for (pair, is_in_bundle, expected) in [
             (ours.sign("s3", &[HOST]).unwrap(), false, "204 No Content"),

@@ -28,8 +28,11 @@ fn the_page_of_settings_is_current() {
     let mut text =
         "\n| setting | value | variable | default | meaning |\n|---|---|---|---|---|\n".to_owned();
     for it in SETTINGS {
-        let (name, value, variable) = (it.name, cell(it.value_name), it.variable());
-        let (default, help) = (cell(&it.default_text()), cell(it.help));
+        let name = it.name;
+        let value = cell(it.value_name);
+        let variable = it.variable();
+        let default = cell(&it.default_text());
+        let help = cell(it.help);
         text += &format!("| `{name}` | {value} | `{variable}` | {default} | {help} |\n");
     }
     compare("configuration.md", &text);
@@ -79,7 +82,8 @@ fn the_page_of_metrics_is_current() {
         ("The process", &["process_", "mokv_build_", "mokv_executor_", "mokv_log_", "mokv_audit_"]),
         ("The store", &[""]),
     ];
-    let (mut text, mut left) = (String::new(), all_metrics());
+    let mut text = String::new();
+    let mut left = all_metrics();
     for (heading, prefixes) in SECTIONS {
         let is_here = |name: &str| prefixes.iter().any(|prefix| name.starts_with(prefix));
         let metrics = left.extract_if(.., |it| is_here(&it.desc()[0].fq_name));
@@ -106,7 +110,8 @@ fn the_help_lists_every_exit_code() {
 
 #[test]
 fn every_link_leads_to_a_file_and_a_heading() {
-    let (mut links, mut broken) = (0, Vec::new());
+    let mut links = 0;
+    let mut broken = Vec::new();
     for page in pages() {
         let text = fs::read_to_string(&page).expect("the page is text");
         let targets = text.split("](").skip(1).filter_map(|rest| Some(rest.split_once(')')?.0));
@@ -127,7 +132,8 @@ fn reasons() -> String {
     errors.sort_by_key(|it| (it.code() as u8, it.reason()));
 
     let mut rows = Vec::from_iter(errors.iter().map(|error| {
-        let (code, reason) = (<&str>::from(error.code()), error.reason());
+        let code = <&str>::from(error.code());
+        let reason = error.reason();
         let outcome = if error.outcome() == CallOutcome::Unknown { "`unknown`" } else { "" };
         let explanation = error.explanation().expect(reason).trim_end().replace('\n', " ");
         format!("| `{code}` | `{reason}` | {outcome} | {explanation} |\n")

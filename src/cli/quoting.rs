@@ -81,7 +81,8 @@ fn shortened(bytes: &[u8], limit: usize, kept: &str) -> String {
     // A character of UTF-8 has at most three bytes after its first.
     let boundary = |at: usize| (at - 3..=at).rfind(|at| bytes[*at] & 0xc0 != 0x80).unwrap_or(at);
     let start_bytes = MAX_START_BYTES.min(limit / 2);
-    let (cut, resumed) = (boundary(start_bytes), boundary(bytes.len() - start_bytes / 2));
+    let cut = boundary(start_bytes);
+    let resumed = boundary(bytes.len() - start_bytes / 2);
 
     let [start, end] = [&bytes[..cut], &bytes[resumed..]].map(|part| escape_except(part, kept));
     format!("{start}[... {} bytes ...]{end}", resumed - cut)

@@ -234,7 +234,8 @@ mod tests {
 
     #[test]
     fn only_two_different_clusters_do_not_mix() {
-        let (a, b) = (Some(ClusterId(1)), Some(ClusterId(2)));
+        let a = Some(ClusterId(1));
+        let b = Some(ClusterId(2));
         assert!(may_mix(a, a) && may_mix(a, None) && may_mix(None, b) && may_mix(None, None));
         assert!(!may_mix(a, b));
     }

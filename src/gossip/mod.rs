@@ -94,7 +94,8 @@ mod tests {
 
     /// Returns two nodes that know each other, at 100 ms.
     fn pair() -> (Gossip, Gossip) {
-        let (mut one, mut two) = (node(1), node(2));
+        let mut one = node(1);
+        let mut two = node(2);
         two.join(&[at(1)], 100);
         let Some(Effect::PushPull { to, bytes }) = two.poll() else { panic!("it asks the seed") };
         assert_eq!(to, at(1));
@@ -130,7 +131,8 @@ mod tests {
     #[test]
     fn the_later_of_two_processes_with_one_identity_gets_an_error() {
         let (mut first, mut second) = duplicates();
-        (first, second) = (drained(first), drained(second));
+        first = drained(first);
+        second = drained(second);
         second.join(&[at(1)], 0);
         let told = exchange(&mut second, &mut first);
         assert_eq!(told, Err(PacketError::Duplicate { at: at(1) }));
@@ -144,8 +146,9 @@ mod tests {
     #[test]
     fn a_node_that_learns_of_a_duplicate_contacts_it() {
         let (first, second) = duplicates();
-        let (mut first, mut second, mut other) =
-            (drained(first), drained(second), drained(node(2)));
+        let mut first = drained(first);
+        let mut second = drained(second);
+        let mut other = drained(node(2));
         second.join(&[at(2)], 0);
         assert_eq!(exchange(&mut second, &mut other), Ok(None));
         first.join(&[at(2)], 0);
@@ -160,8 +163,8 @@ mod tests {
     #[test]
     fn a_member_is_told_at_once_that_its_identity_has_moved() {
         let moved = Identity { peer_addr: at(9), ..duplicates().1.config.identity };
-        let ((mut first, mut other), mut copy) =
-            (pair(), drained(Gossip::new(Config::lan(moved, 9), 0)));
+        let (mut first, mut other) = pair();
+        let mut copy = drained(Gossip::new(Config::lan(moved, 9), 0));
         copy.join(&[at(2)], 100);
         other.push_pull_request(&question(&mut copy).1, 100).expect("it answers");
         let notice = std::iter::from_fn(|| other.poll()).find_map(|effect| match effect {

@@ -203,7 +203,8 @@ mod tests {
 
     #[test]
     fn each_pass_probes_every_member_once() {
-        let (mut prober, mut prng) = (Prober::new(0), Prng::new(3));
+        let mut prober = Prober::new(0);
+        let mut prng = Prng::new(3);
         for _ in 0..5 {
             let mut pass: Vec<NodeId> = (0..4)
                 .map(|_| prober.next_target(|| ids(1..5), |_| true, &mut prng).expect("somebody"))
@@ -215,7 +216,8 @@ mod tests {
 
     #[test]
     fn a_dead_member_is_skipped() {
-        let (mut prober, mut prng) = (Prober::new(0), Prng::new(3));
+        let mut prober = Prober::new(0);
+        let mut prng = Prng::new(3);
         let first = prober.next_target(|| ids(1..4), |_| true, &mut prng).expect("somebody");
         let gone = prober.pass[1];
         let next = prober.next_target(|| ids(1..4), |id| id != gone, &mut prng).expect("somebody");
@@ -225,7 +227,8 @@ mod tests {
     #[test]
     fn a_new_member_does_not_change_the_turns_of_the_others() {
         for seed in 0..50 {
-            let (mut prober, mut prng) = (Prober::new(0), Prng::new(seed));
+            let mut prober = Prober::new(0);
+            let mut prng = Prng::new(seed);
             let mut turns = Vec::new();
             for turn in 0..8 {
                 if turn == 3 {

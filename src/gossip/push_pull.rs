@@ -87,7 +87,8 @@ impl Gossip {
     /// Returns the address in an update about this node, unless it is this node's. A copy of a machine
     /// may advertise the same name, and see another address behind it.
     pub(super) fn elsewhere(&self, update: &Update) -> Option<String> {
-        let (own, other) = (&self.config.identity, &update.metadata);
+        let own = &self.config.identity;
+        let other = &update.metadata;
         let seen = || (other.addr != own.addr).then(|| other.addr.to_string());
         (other.peer_addr != own.peer_addr).then(|| other.peer_addr.clone()).or_else(seen)
     }

@@ -184,7 +184,8 @@ fn a_node_survives_any_packet_and_stays_alive_in_its_own_table() {
 }
 
 fn any_body(prng: &mut Prng) -> Body {
-    let (seq, target) = (prng.below(3) as u32, NodeId(1 + prng.below(6)));
+    let seq = prng.below(3) as u32;
+    let target = NodeId(1 + prng.below(6));
     match prng.below(5) {
         0 => Body::Ping { seq, target },
         1 => Body::PingReq { seq, target, addr: addr(prng.below(6)) },

@@ -43,7 +43,8 @@ impl RoundTrips {
         let (samples, last) = self.samples.entry(sender).or_default();
         let took_ms = now_ms.saturating_sub(sent_ms);
         let sample_ms = samples[1].clamp(took_ms.saturating_sub(stall_ms), took_ms);
-        (*samples, *last) = ([samples[1], sample_ms], seq);
+        *samples = [samples[1], sample_ms];
+        *last = seq;
     }
 
     /// Notes that this node did not run for this time.
@@ -72,7 +73,8 @@ mod tests {
 
     #[test]
     fn a_lasting_delay_counts_and_a_pause_does_not() {
-        let (mut trips, peer) = (RoundTrips::default(), NodeId(2));
+        let mut trips = RoundTrips::default();
+        let peer = NodeId(2);
         (0..3).for_each(|seq| trips.pinged(seq, peer, u64::from(seq) * 500));
         (0..3).for_each(|seq| trips.acked(seq, peer, 3_000));
         assert_eq!(trips.all().max(), Some((0, peer)));
@@ -84,7 +86,8 @@ mod tests {
     #[test]
     fn a_throttled_node_measures_a_long_round_trip_but_not_its_own_stalls() {
         for (took_ms, stalls, stall_ms, expected_ms) in [(600, 6, 90, 510), (2_001, 1, 2_000, 1)] {
-            let (mut trips, peer) = (RoundTrips::default(), NodeId(2));
+            let mut trips = RoundTrips::default();
+            let peer = NodeId(2);
             for seq in 0..2 {
                 let sent_ms = u64::from(seq) * 5_000;
                 trips.pinged(seq, peer, sent_ms);

@@ -95,7 +95,8 @@ impl Runner {
             "cut" => self.net.cut(node(args)?, node(args)?),
             // part A B: drops all messages between A and B.
             "part" => {
-                let (one, other) = (node(args)?, node(args)?);
+                let one = node(args)?;
+                let other = node(args)?;
                 self.net.cut(one, other);
                 self.net.cut(other, one);
             }
@@ -107,12 +108,14 @@ impl Runner {
             "trace" => self.net.is_tracing = args.next_pos() == Some("on"),
             // join NODE SEED: requests the table of the seed.
             "join" => {
-                let (id, seed) = (node(args)?, at(node(args)?.0));
+                let id = node(args)?;
+                let seed = at(node(args)?.0);
                 self.net.call(id, |gossip, now_ms| gossip.join(&[seed], now_ms));
             }
             // adopt NODE CLUSTER: makes the node a member of that cluster.
             "adopt" => {
-                let (id, cluster) = (node(args)?, ClusterId(number(args)?));
+                let id = node(args)?;
+                let cluster = ClusterId(number(args)?);
                 self.net.call(id, |gossip, _| gossip.set_cluster(cluster));
             }
             // leave NODE: announces that it leaves for good; it continues to run.
@@ -169,7 +172,8 @@ impl Runner {
     }
 
     fn tell(&mut self, args: &mut ArgumentConsumer<'_>) -> Outcome<()> {
-        let (listener, subject) = (node(args)?, node(args)?);
+        let listener = node(args)?;
+        let subject = node(args)?;
         let verdict = match args.next_pos().ok_or("no state given")? {
             "alive" => Verdict::Alive,
             "suspect" => Verdict::Suspect { accusers: [NodeId(99)].into() },
@@ -185,7 +189,8 @@ impl Runner {
     }
 
     fn flood(&mut self, args: &mut ArgumentConsumer<'_>) -> Outcome<()> {
-        let (listener, count) = (node(args)?, number(args)?);
+        let listener = node(args)?;
+        let count = number(args)?;
         let updates = (1001..=1000 + count).map(|id| update(NodeId(id), 0, Verdict::Alive, None));
         for updates in updates.collect::<Vec<_>>().chunks(10) {
             self.inject(listener, updates);

@@ -109,7 +109,8 @@ impl Net {
 
     /// Starts a node, and replaces an earlier process with the same id.
     pub(super) fn start(&mut self, config: Config) {
-        let (id, addr) = (config.identity.id, config.identity.addr);
+        let id = config.identity.id;
+        let addr = config.identity.addr;
         let gossip = Gossip::new(config, self.now_ms);
         self.reported.retain(|(at, _), _| *at != id);
         self.nodes.insert(id, Node { gossip, addr, stalled_until_ms: 0 });
@@ -211,7 +212,8 @@ impl Net {
     }
 
     fn deliver(&mut self, id: NodeId, message: &Message) {
-        let (from, now_ms) = (message.from, self.now_ms);
+        let from = message.from;
+        let now_ms = self.now_ms;
         let gossip = &mut self.nodes.get_mut(&id).expect("it runs").gossip;
         let outcome = match &message.payload {
             Payload::Packet(bytes) => gossip.packet(&from.to_string(), bytes, now_ms),

@@ -62,7 +62,8 @@ impl Raft {
     /// Checks that a correct member may have sent `message`. Messages of older terms pass;
     /// [`admit`](Raft::admit) handles them.
     pub(super) fn check(&self, from: NodeId, message: &Message) -> Result<(), ImpossibleMessage> {
-        let (term, own) = (message.term(), self.term());
+        let term = message.term();
+        let own = self.term();
         if term.0.saturating_sub(own.0) > MAX_TERM_STEP {
             return Err(ImpossibleMessage::Term { term, own });
         }

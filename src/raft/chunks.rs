@@ -131,7 +131,8 @@ impl Chunks {
         if offset == self.acked {
             return false;
         }
-        (self.acked, self.passed_ms) = (offset, None);
+        self.acked = offset;
+        self.passed_ms = None;
         match self.flights.iter().position(|flight| flight.end == offset) {
             Some(at) => {
                 self.adjust(self.flights[at], timing, now_ms);

@@ -26,7 +26,8 @@ impl Raft {
     /// Counts one heartbeat interval against each follower with bytes in flight, and sends trailers to those
     /// that are overdue. Intervals in which this process did not run are not counted.
     pub(super) fn watch_deliveries(&mut self) {
-        let (term, timing) = (self.term(), &self.config.timing);
+        let term = self.term();
+        let timing = &self.config.timing;
         let Role::Leader(leader) = &mut self.role else { return };
         for (&peer, progress) in leader.progress.iter_mut().filter(|(_, it)| it.is_sending()) {
             progress.undelivered_ms += timing.heartbeat_ms();

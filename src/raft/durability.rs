@@ -106,7 +106,9 @@ impl Durability {
         last: Index,
         now_ms: u64,
     ) {
-        let (handed_ms, since_ms, majority_ms) = (now_ms, now_ms, None);
+        let handed_ms = now_ms;
+        let since_ms = now_ms;
+        let majority_ms = None;
         self.queue.push_back(Pending {
             number,
             hard_state,

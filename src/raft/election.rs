@@ -113,7 +113,9 @@ impl Raft {
         if self.leader_contact_term.replace(self.term()) == Some(self.term()) {
             self.config.timing.heard_after(self.now_ms - self.leader_contact_ms);
         }
-        (self.leader_contact_ms, self.hurry_until_ms, self.voted_at_ms) = (self.now_ms, 0, None);
+        self.leader_contact_ms = self.now_ms;
+        self.hurry_until_ms = 0;
+        self.voted_at_ms = None;
         self.reset_election_deadline();
     }
 
@@ -126,7 +128,8 @@ impl Raft {
     pub(super) fn enter_term(&mut self, term: Term) {
         if term > self.term() {
             self.hard_state = HardState { term, vote: None };
-            (self.hurry_until_ms, self.voted_at_ms) = (0, None);
+            self.hurry_until_ms = 0;
+            self.voted_at_ms = None;
             self.rivals = Rivals::default();
         }
     }
@@ -282,7 +285,8 @@ impl Raft {
         let granted = (is_free || self.hard_state.vote == Some(from))
             && last.is_up_to_date_with(self.log.last());
         if granted {
-            (self.hard_state.vote, self.voted_at_ms) = (Some(from), Some(self.now_ms));
+            self.hard_state.vote = Some(from);
+            self.voted_at_ms = Some(self.now_ms);
             self.end_pre_vote();
             self.reset_election_deadline();
         }
@@ -320,7 +324,8 @@ impl Raft {
         let Role::Candidate(campaign) = &mut self.role else { return };
         let refused = std::mem::take(&mut campaign.votes.refused);
 
-        let (term, last) = (self.term(), self.log.last());
+        let term = self.term();
+        let last = self.log.last();
         for voter in refused {
             self.send(voter, Message::Vote { term, last, transfer: false });
         }

@@ -168,8 +168,8 @@ impl Log {
     pub(super) fn last_not_above(&self, limit: Position) -> Position {
         // Terms and indexes never decrease along the log, so a binary search works.
         let position = |index| self.position(Index(index)).expect("it lies in the log");
-        let (mut within, mut beyond) =
-            (self.base.index.0, limit.index.min(self.last_index()).0 + 1);
+        let mut within = self.base.index.0;
+        let mut beyond = limit.index.min(self.last_index()).0 + 1;
         while within + 1 < beyond {
             let middle = within.midpoint(beyond);
             if position(middle).term <= limit.term { within = middle } else { beyond = middle }

@@ -345,7 +345,8 @@ impl Progress {
     /// Records that the follower's log is durable up to `index`.
     pub(super) fn appended(&mut self, index: Index, now_ms: u64) {
         if index > self.match_index {
-            (self.match_index, self.undelivered_ms) = (index, 0);
+            self.match_index = index;
+            self.undelivered_ms = 0;
         }
         match &mut self.state {
             State::Probe { .. } => self.replicate(),
@@ -497,7 +498,8 @@ impl Progress {
 
     fn note_sent_commit(&mut self, commit: Index, now_ms: u64) {
         if commit > self.sent_commit {
-            (self.sent_commit, self.sent_commit_ms) = (commit, now_ms);
+            self.sent_commit = commit;
+            self.sent_commit_ms = now_ms;
         }
     }
 }

@@ -228,7 +228,8 @@ impl Raft {
     /// overwrite them although a majority stores them (§5.4.2, figure 8).
     pub(super) fn advance_commit(&mut self) {
         let Role::Leader(leader) = &mut self.role else { return };
-        let (id, durable) = (self.config.id, self.durability.index());
+        let id = self.config.id;
+        let durable = self.durability.index();
         let stored = |voter| if voter == id { durable } else { match_of(&leader.progress, voter) };
         let Some(agreed) = quorum::agreed(self.log.configuration(), stored) else { return };
         if agreed <= self.log.commit() || agreed < leader.term_start {

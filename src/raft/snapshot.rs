@@ -69,7 +69,8 @@ impl Raft {
         };
         assert!(data.len() <= MAX_SNAPSHOT_CHUNK_BYTES, "a part of a snapshot is too large");
         transfer.sent(data.len(), last, leader.reads.round(), self.now_ms);
-        let (meta, next) = (Box::new(meta.clone()), transfer.next());
+        let meta = Box::new(meta.clone());
+        let next = transfer.next();
         self.send(to, Message::SnapshotChunk { term, meta, offset, data, last });
         self.send_outgoing(to, next);
     }
@@ -156,7 +157,8 @@ impl Raft {
     }
 
     fn receive(&mut self, from: NodeId, chunk: SnapshotWrite) {
-        let (index, len_bytes) = (chunk.meta.index, chunk.data.len() as u64);
+        let index = chunk.meta.index;
+        let len_bytes = chunk.data.len() as u64;
         let is_same = |incoming: &Incoming| {
             incoming.from == from
                 && incoming.meta.index == index
@@ -174,7 +176,8 @@ impl Raft {
             incoming.is_complete = chunk.last;
             self.outbox.snapshot_writes.push(chunk);
         }
-        let (offset, is_complete) = (incoming.next_offset, incoming.is_complete);
+        let offset = incoming.next_offset;
+        let is_complete = incoming.is_complete;
         self.incoming = Some(incoming);
         if !is_complete {
             self.send(from, Message::SnapshotAck { term: self.term(), index, offset });

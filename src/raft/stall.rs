@@ -32,7 +32,8 @@ pub(super) struct Stall {
 impl Raft {
     /// Updates the evidence, and returns whether this leader must give way.
     pub(super) fn is_stalled_alone(&mut self) -> bool {
-        let (now_ms, stall_ms) = (self.now_ms, self.stall_ms());
+        let now_ms = self.now_ms;
+        let stall_ms = self.stall_ms();
         let awaited_ms = self.durability.track_wait(self.is_replaceable(), now_ms);
         let is_stalled = self.durability.is_outpaced(now_ms, stall_ms)
             || awaited_ms.is_some_and(|ms| self.is_hung() || ms >= AWAITED_DISK_MS.max(stall_ms));

@@ -221,9 +221,11 @@ impl<R> Applier<R> {
         cx: &mut Context<'_, R>,
     ) -> Progress {
         let mut committed = self.backlog.entries.pop_front().expect("the backlog has an entry");
-        let (began, done_before) = (self.store.work(), committed.done);
+        let began = self.store.work();
+        let done_before = committed.done;
         let written = self.apply(&mut committed, requests, cx.output);
-        let (commands, work) = (committed.done - done_before, self.store.work() - began);
+        let commands = committed.done - done_before;
+        let work = self.store.work() - began;
         cx.output.written(written);
         if committed.done < committed.entry.count() {
             self.backlog.entries.push_front(committed);
@@ -305,7 +307,8 @@ impl<R> Applier<R> {
         latest: Format,
     ) -> (View, SnapshotEncoder) {
         self.applied.revision = self.store.revision();
-        let (start, keys) = (self.store.history_start(), self.store.len());
+        let start = self.store.history_start();
+        let keys = self.store.len();
         // The encoder leaves out the parts that an earlier format lacks.
         let start = start.map(|start| HistoryStart { format: start.format.min(latest), ..start });
         let meta =

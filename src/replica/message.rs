@@ -429,14 +429,16 @@ impl PeerMessage {
                 PeerMessage::Forward { id, commands }
             }
             FORWARD_REPLY => {
-                let (id, code) = (bytes.try_get_u64_le()?, bytes.try_get_u8()?);
+                let id = bytes.try_get_u64_le()?;
+                let code = bytes.try_get_u8()?;
                 bytes.try_get_u64_le()?;
                 let failure = Failure::from_repr(code.into()).ok_or(PeerMessageError::Tag(code))?;
                 PeerMessage::ForwardReply { id, failure }
             }
             PLACED => {
                 let id = bytes.try_get_u64_le()?;
-                let (index, term) = (Index(bytes.try_get_u64_le()?), Term(bytes.try_get_u64_le()?));
+                let index = Index(bytes.try_get_u64_le()?);
+                let term = Term(bytes.try_get_u64_le()?);
                 let position = bytes.try_get_u32_le()?;
                 PeerMessage::Placed { id, place: Place { index, term, position } }
             }
@@ -445,11 +447,13 @@ impl PeerMessage {
             LEAVE => PeerMessage::Leave { is_forced: bytes.try_get_u8()? != 0 },
             PATIENT => PeerMessage::Patient(bytes.try_get_u8()? != 0),
             REMOVE => {
-                let (term, id) = (Term(bytes.try_get_u64_le()?), NodeId(bytes.try_get_u64_le()?));
+                let term = Term(bytes.try_get_u64_le()?);
+                let id = NodeId(bytes.try_get_u64_le()?);
                 PeerMessage::Remove { term, id, is_forced: bytes.try_get_u8()? != 0 }
             }
             TRANSFER => {
-                let (term, to) = (Term(bytes.try_get_u64_le()?), bytes.try_get_u64_le()?);
+                let term = Term(bytes.try_get_u64_le()?);
+                let to = bytes.try_get_u64_le()?;
                 PeerMessage::Transfer { term, to: (to != 0).then_some(NodeId(to)) }
             }
             ASK_PROGRESS => PeerMessage::AskProgress,
@@ -543,7 +547,9 @@ fn encode_report(report: &Report, out: &mut BytesMut) {
 fn decode_report(bytes: &mut Bytes) -> Result<PeerMessage, PeerMessageError> {
     let [role, memory, disk, count] = bytes.try_get_u32()?.to_be_bytes();
     let mut number = || bytes.try_get_u64_le();
-    let (applied, memory_bytes, max_memory_bytes) = (Index(number()?), number()?, number()?);
+    let applied = Index(number()?);
+    let memory_bytes = number()?;
+    let max_memory_bytes = number()?;
     let mut traffic = Traffic { at_ms: number()?, buckets: Vec::new() };
     for _ in 0..count {
         traffic.buckets.push(Bucket { max_us: number()?, reads: number()?, writes: number()? });
@@ -575,7 +581,8 @@ fn encode_outcome(id: u64, Applied { revision, result }: &Applied, out: &mut Byt
 }
 
 fn decode_outcome(bytes: &mut Bytes) -> Result<PeerMessage, PeerMessageError> {
-    let (id, revision) = (bytes.try_get_u64_le()?, Revision(bytes.try_get_u64_le()?));
+    let id = bytes.try_get_u64_le()?;
+    let revision = Revision(bytes.try_get_u64_le()?);
     let result = match bytes.try_get_u8()? {
         0 => Ok(Effect::Txn(decode_response(bytes)?)),
         code => RESULTS.into_iter().find(|it| it.0 == code).ok_or(PeerMessageError::Tag(code))?.1,
@@ -650,7 +657,8 @@ mod tests {
                 PeerMessage::Condition(Box::new(condition))
             }),
             (any::<[u64; 3]>(), 0..=MAX_MEMBERS).prop_map(|([id, index, silent_ms], count)| {
-                let (id, match_index) = (NodeId(id), Index(index));
+                let id = NodeId(id);
+                let match_index = Index(index);
                 PeerMessage::Progress(vec![MemberProgress { id, match_index, silent_ms }; count])
             }),
             any::<u64>().prop_map(|id| PeerMessage::Delegate { id, command: "command".into() }),

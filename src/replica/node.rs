@@ -318,7 +318,8 @@ impl<R> Replica<R> {
 
     /// Handles a new term or leader.
     fn notice_leadership(&mut self, now_ms: u64) {
-        let (before, (term, leader)) = (self.leadership, self.raft.leadership());
+        let before = self.leadership;
+        let (term, leader) = self.raft.leadership();
         if before.epoch() != (term, leader) {
             self.leadership = Leadership { term, leader, since_ms: now_ms, ..before };
             if before.is_local() {

@@ -29,7 +29,8 @@ pub(crate) struct Output<R> {
 
 impl<R> Output<R> {
     pub(crate) fn new(traces: bool) -> Output<R> {
-        let (actions, answers) = (VecDeque::new(), VecDeque::new());
+        let actions = VecDeque::new();
+        let answers = VecDeque::new();
         Output { actions, answers, traces, report_refusal_at_ms: 0 }
     }
 

@@ -86,7 +86,8 @@ impl Pace {
     pub(crate) fn called(&mut self, now_ms: u64) -> Option<u64> {
         self.now_ms = now_ms;
         let due_ms = self.due_ms.filter(|due_ms| now_ms > due_ms + MAX_LATE_MS)?;
-        (self.due_ms, self.pause_ms) = (Some(now_ms), (due_ms, now_ms));
+        self.due_ms = Some(now_ms);
+        self.pause_ms = (due_ms, now_ms);
         Some(now_ms - due_ms)
     }
 
@@ -134,7 +135,8 @@ impl Pace {
         }
         self.slowness.disk_ms.take_if(|_| now_ms >= self.until_ms.0);
         self.slowness.link.take_if(|_| now_ms >= self.until_ms.1);
-        let (before, now) = (std::mem::replace(&mut self.logged, self.slowness), self.slowness);
+        let before = std::mem::replace(&mut self.logged, self.slowness);
+        let now = self.slowness;
         if before.disk_ms.is_some() != now.disk_ms.is_some() {
             output.event(Event::SlowDisk(now.disk_ms));
         }
@@ -152,14 +154,16 @@ impl Pace {
 
     fn disk_took(&mut self, took_ms: u64, now_ms: u64) {
         if took_ms >= STALLED_DISK_MS || took_ms.min(self.last_flush_ms) >= SLOW_DISK_MS {
-            (self.slowness.disk_ms, self.until_ms.0) = (Some(took_ms), now_ms + REPORT_MS);
+            self.slowness.disk_ms = Some(took_ms);
+            self.until_ms.0 = now_ms + REPORT_MS;
         }
     }
 
     /// Notes the duration of a round trip or a message.
     pub(crate) fn link_took(&mut self, took_ms: u64, peer: NodeId, now_ms: u64) {
         if took_ms >= SLOW_LINK_MS {
-            (self.slowness.link, self.until_ms.1) = (Some((took_ms, peer)), now_ms + REPORT_MS);
+            self.slowness.link = Some((took_ms, peer));
+            self.until_ms.1 = now_ms + REPORT_MS;
         }
     }
 }

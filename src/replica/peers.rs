@@ -135,7 +135,8 @@ impl Peers {
         for (id, peer) in &mut self.records {
             if peer.addr.take_if(|_| !wanted.contains_key(id)).is_some() {
                 output.push(Action::RemovePeer { id: *id });
-                (peer.is_link_up, peer.profile) = (false, None);
+                peer.is_link_up = false;
+                peer.profile = None;
             }
         }
         for (&&id, &addr) in wanted {
@@ -198,8 +199,12 @@ impl Peers {
     /// Notes that a peer has made a link to this server. It may be a new process, with other settings.
     pub(crate) fn linked(&mut self, id: NodeId, latest: Format, now_ms: u64) {
         let peer = self.record(id);
-        (peer.format, peer.linked_ms, peer.profile) = (Some(latest), now_ms, None);
-        (peer.poll_at_ms, peer.clock, peer.is_introduced) = (now_ms, None, false);
+        peer.format = Some(latest);
+        peer.linked_ms = now_ms;
+        peer.profile = None;
+        peer.poll_at_ms = now_ms;
+        peer.clock = None;
+        peer.is_introduced = false;
     }
 
     pub(crate) fn end_introductions(&mut self, now_ms: u64) {
@@ -317,7 +322,8 @@ impl Peers {
     /// Records that the log of a peer has less than enough room, until `until_ms`.
     pub(crate) fn set_room(&mut self, id: NodeId, room: LogRoom, until_ms: u64) {
         if let Some(peer) = self.records.get_mut(&id).filter(|peer| peer.addr.is_some()) {
-            (peer.room, self.has_full_logs) = (Some((room, until_ms)), true);
+            peer.room = Some((room, until_ms));
+            self.has_full_logs = true;
         }
     }
 
@@ -361,7 +367,8 @@ mod tests {
 
     #[test]
     fn a_format_that_precedes_gossip_is_kept_across_links() {
-        let (mut peers, id) = (Peers::new(NodeId(1), Profile::default()), NodeId(2));
+        let mut peers = Peers::new(NodeId(1), Profile::default());
+        let id = NodeId(2);
         peers.linked(id, Format::LATEST, 0);
         for links in [&[][..], &[id], &[]] {
             set_links(&mut peers, links);
@@ -372,7 +379,8 @@ mod tests {
 
     #[test]
     fn an_outdated_peer_gets_only_profiles_until_it_sends_a_new_one() {
-        let (mut peers, id) = (Peers::new(NodeId(1), Profile::default()), NodeId(2));
+        let mut peers = Peers::new(NodeId(1), Profile::default());
+        let id = NodeId(2);
         let allowed = |peers: &Peers| {
             [PeerMessage::Profile(Profile::default()), PeerMessage::AskReport]
                 .map(|message| peers.allows(&Action::Send { to: id, message }))
@@ -392,7 +400,8 @@ mod tests {
     #[test]
     fn only_the_latest_strangers_keep_their_records() {
         let mut peers = Peers::new(NodeId(1), Profile::default());
-        let (member, gossiping) = (NodeId(2), NodeId(3));
+        let member = NodeId(2);
+        let gossiping = NodeId(3);
         [member, gossiping].into_iter().for_each(|id| peers.linked(id, Format::LATEST, 0));
         set_links(&mut peers, &[member]);
         // Later strangers have lower ids.

@@ -221,7 +221,8 @@ impl<R> Requests<R> {
         cx: &mut Context<'_, R>,
         now_ms: u64,
     ) -> bool {
-        let (term, len_bytes) = (cx.raft.leadership().0, builder.len_bytes());
+        let term = cx.raft.leadership().0;
+        let len_bytes = builder.len_bytes();
         let Ok(index) = cx.raft.propose(builder) else {
             // Only renewals, or the entries of an earlier leader, can fill the log that far.
             self.fail(waiters, Failure::Overloaded, cx.output);
@@ -383,7 +384,8 @@ impl<R> Requests<R> {
         now_ms: u64,
     ) {
         let timing = *cx.raft.timing();
-        let (leader, since_ms) = (cx.leadership.leader, cx.leadership.since_ms);
+        let leader = cx.leadership.leader;
+        let since_ms = cx.leadership.since_ms;
         let is_reachable = |leader| leader == cx.leadership.local || cx.peers.is_connected(leader);
         let is_led = leader.is_some_and(is_reachable);
         if is_led && !cx.raft.is_stalled_for(timing.election_ms()) || is_electing {
@@ -412,7 +414,8 @@ impl<R> Requests<R> {
 
     /// Gives up the forwarded renewals that are overdue, and the writes that a former leader has had time to answer.
     fn expire_forwarded(&mut self, cx: &mut Context<'_, R>, now_ms: u64) {
-        let (timing, leadership) = (cx.raft.timing(), cx.leadership);
+        let timing = cx.raft.timing();
+        let leadership = cx.leadership;
         let overdue_ms = now_ms.saturating_sub(timing.call_ms());
         let is_handed_over = now_ms >= leadership.since_ms + timing.reply_ms() * 2 / 3;
         self.is_handing_over &= !is_handed_over;

@@ -106,7 +106,8 @@ mod tests {
     #[test]
     fn further_addresses_are_opened_once_retried_and_closed() {
         let [first, second, taken] = [1, 2, 3].map(|last| IpAddr::from([10, 0, 0, last]));
-        let (host, is_taken) = (HostAddresses::default(), Cell::new(true));
+        let host = HostAddresses::default();
+        let is_taken = Cell::new(true);
         let sockets = RefCell::new(Vec::new());
         let open = |addr: SocketAddr| {
             if addr.ip() == taken && is_taken.get() {

@@ -102,7 +102,8 @@ unsafe extern "C" fn __wrap_getaddrinfo(
         // SAFETY: `end` is the caller's pointer, or the link of the last item that glibc returned.
         unsafe {
             if __real_getaddrinfo(ip.as_ptr(), service, hints, &raw mut items) == 0 {
-                (*end, status) = (items, 0);
+                *end = items;
+                status = 0;
                 while !(*end).is_null() {
                     end = &raw mut (**end).ai_next;
                 }

@@ -81,13 +81,15 @@ impl File {
 
     /// Reads up to `len_bytes` at any offset, fewer only at the end of the file.
     pub(crate) async fn read_at(&self, offset: u64, len_bytes: usize) -> io::Result<Bytes> {
-        let (file, buffer) = (Arc::clone(&self.file), read_buffer(offset, len_bytes));
+        let file = Arc::clone(&self.file);
+        let buffer = read_buffer(offset, len_bytes);
         unblock(move || read_into(buffer, &file, offset, len_bytes)).await
     }
 
     /// Opens a file, and reads from its device as [`read_at`](File::read_at) does.
     pub(crate) async fn read_once(path: &Path, offset: u64, len_bytes: usize) -> io::Result<Bytes> {
-        let (path, buffer) = (path.to_owned(), read_buffer(offset, len_bytes));
+        let path = path.to_owned();
+        let buffer = read_buffer(offset, len_bytes);
         unblock(move || {
             let file = fs::File::open(path)?;
             if !enable_direct_io(&file) {

@@ -156,7 +156,8 @@ impl Ring {
     fn sleep_in_ring(&mut self, timeout: Option<Duration>) {
         let mut flags = EnterFlags::GETEVENTS | EnterFlags::EXT_ARG;
         flags.set(EnterFlags::NO_IOWAIT, self.writes == 0);
-        let (timeout, count) = (timeout.map(Timespec::from), self.ring.submission().len() as u32);
+        let timeout = timeout.map(Timespec::from);
+        let count = self.ring.submission().len() as u32;
         let args = timeout.as_ref().map_or(SubmitArgs::new(), |it| SubmitArgs::new().timespec(it));
         // SAFETY: `SubmitArgs` has the layout that `EXT_ARG` announces, and its timeout outlives the call.
         expect_entered(unsafe { self.ring.submitter().enter(count, 1, flags.bits(), Some(&args)) });
@@ -395,7 +396,8 @@ mod tests {
     fn set_stale_flag(ring: &IoUring) {
         // SAFETY: the parameters are an `io_uring_params`, whose 15th word is `sq_off.flags`.
         let offset = unsafe { ptr::from_ref(ring.params()).cast::<u32>().add(14).read() } as usize;
-        let (access, fd) = (libc::PROT_READ | libc::PROT_WRITE, ring.as_raw_fd());
+        let access = libc::PROT_READ | libc::PROT_WRITE;
+        let fd = ring.as_raw_fd();
         // SAFETY: a new mapping of the submission ring, which is never removed.
         let queue =
             unsafe { libc::mmap(ptr::null_mut(), offset + 4, access, libc::MAP_SHARED, fd, 0) };

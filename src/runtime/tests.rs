@@ -106,9 +106,11 @@ fn a_cancelled_task_drops_its_future() {
 fn a_timer_of_consensus_overtakes_waiting_clients() {
     const CLIENTS: usize = 2000;
     on_both(async || {
-        let (turns, is_over) = (Rc::new(Cell::new(0)), Rc::new(Cell::new(false)));
+        let turns = Rc::new(Cell::new(0));
+        let is_over = Rc::new(Cell::new(false));
         let client = |_| {
-            let (turns, is_over) = (Rc::clone(&turns), Rc::clone(&is_over));
+            let turns = Rc::clone(&turns);
+            let is_over = Rc::clone(&is_over);
             spawn_at(Priority::Clients, async move {
                 while !is_over.get() {
                     // Stands for a millisecond of work.
@@ -132,7 +134,8 @@ fn a_timer_of_consensus_overtakes_waiting_clients() {
 fn a_busy_task_of_consensus_keeps_no_socket_waiting_for_more_than_a_time_slice() {
     on_both(async || {
         let socket = UdpSocket::bind(([127, 0, 0, 1], 0).into()).unwrap();
-        let (addr, has_received) = (socket.local, Rc::new(Cell::new(false)));
+        let addr = socket.local;
+        let has_received = Rc::new(Cell::new(false));
         let receiver = Rc::clone(&has_received);
         let _receiving = spawn(async move {
             socket.recv_from(&mut [0]).await.unwrap();
@@ -165,7 +168,8 @@ fn a_unix_socket_replaces_a_stale_file_but_not_one_in_use() {
         let addr = Address::Unix(path.clone());
         let listener = Listener::bind(&addr).expect("no process listens");
         let mut dialer = Socket::connect(&addr, Duration::from_secs(30)).await.unwrap();
-        let (mut acceptor, mut received) = (listener.accept().await.unwrap(), [0; 2]);
+        let mut acceptor = listener.accept().await.unwrap();
+        let mut received = [0; 2];
         assert_eq!(acceptor.prepare().unwrap(), None);
         dialer.write_all(b"hi").await.unwrap();
         acceptor.read_exact(&mut received).await.unwrap();
@@ -209,7 +213,8 @@ fn a_timer_ends_only_after_all_ready_sockets_were_noticed() {
             // With `SO_REUSEPORT`, the kernel may assign a port that another socket of this address has.
             let [high, low] = index.to_be_bytes();
             let socket = UdpSocket::bind(([127, 99, high, low], 0).into()).unwrap();
-            let (addr, noticed) = (socket.local, Rc::clone(&noticed));
+            let addr = socket.local;
+            let noticed = Rc::clone(&noticed);
             let task = spawn(async move {
                 socket.recv_from(&mut [0]).await.unwrap();
                 noticed.update(|count| count + 1);

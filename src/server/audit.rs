@@ -121,7 +121,8 @@ impl AuditFile {
     /// Fails if the disk is known to lack room for `len_bytes` and a count of dropped lines.
     fn reserve(&self, len_bytes: usize) -> io::Result<()> {
         let Some(file) = self.file.as_ref().filter(|_| len_bytes > 0) else { return Ok(()) };
-        let (end, len_bytes) = (file.metadata()?.len(), (len_bytes + COUNT_BYTES) as u64);
+        let end = file.metadata()?.len();
+        let len_bytes = (len_bytes + COUNT_BYTES) as u64;
         match fallocate(file, FallocateFlags::KEEP_SIZE, end, len_bytes) {
             Err(full @ (Errno::NOSPC | Errno::DQUOT)) => Err(full.into()),
             _ => Ok(()),
@@ -168,7 +169,8 @@ impl AuditFile {
 
     /// Appends lines, and leaves in `text` those of which the file has nothing.
     fn append(&mut self, text: &mut &[u8]) -> io::Result<()> {
-        let (whole, file) = (*text, self.file.as_ref().ok_or(ErrorKind::NotFound)?);
+        let whole = *text;
+        let file = self.file.as_ref().ok_or(ErrorKind::NotFound)?;
         let result = spool::write_all(file, text);
         let written = &whole[..whole.len() - text.len()];
         let torn_bytes = last_line(written).len();
@@ -243,7 +245,8 @@ mod tests {
 
     #[test]
     fn lines_follow_a_rotation_and_those_that_fail_are_counted() {
-        let (directory, spool) = (tempfile::tempdir().unwrap(), Spool::new(0));
+        let directory = tempfile::tempdir().unwrap();
+        let spool = Spool::new(0);
         let [path, rotated] = ["audit", "audit.1"].map(|name| directory.path().join(name));
         let mut file = at(&path);
         file.write(b"1\n", &spool).unwrap();
@@ -265,7 +268,8 @@ mod tests {
 
     #[test]
     fn a_torn_line_is_completed_unless_the_file_was_emptied() {
-        let (directory, spool) = (tempfile::tempdir().unwrap(), Spool::new(0));
+        let directory = tempfile::tempdir().unwrap();
+        let spool = Spool::new(0);
         let path = directory.path().join("audit");
         let mut file = at(&path);
         file.write(b"", &spool).unwrap();
@@ -308,8 +312,10 @@ mod tests {
     #[test]
     fn a_full_disk_leaves_whole_lines_and_a_count_of_the_others() {
         skip::unless!(skip::mounts());
-        let (volume, spool) = (skip::Volume::new(64 << 10), Spool::new(0));
-        let (path, line) = (volume.path("audit"), "x".repeat(1023) + "\n");
+        let volume = skip::Volume::new(64 << 10);
+        let spool = Spool::new(0);
+        let path = volume.path("audit");
+        let line = "x".repeat(1023) + "\n";
         let mut file = at(&path);
         while file.write(line.as_bytes(), &spool).is_ok() {}
         assert_eq!(lines(&path), line.repeat(63) + "-1\n");

@@ -78,7 +78,8 @@ impl CallLog {
         let Record { source, subject, verdict, request_bytes, response_bytes, times, .. } = record;
         let text = |text: &str| escape(text.as_bytes()).into_owned();
         let client = source.as_deref().map(Source::address);
-        let (user, certificate) = (record.user.as_deref().map(text), certificate(record).map(text));
+        let user = record.user.as_deref().map(text);
+        let certificate = certificate(record).map(text);
         let agent = source
             .as_ref()
             .map(|it| escape(it.agent.as_bytes()).into_owned())
@@ -91,8 +92,9 @@ impl CallLog {
         let cut = |key: &[u8]| escape(&key[..key.len().min(MAX_KEY_BYTES)]).into_owned();
         let key = span.map(|it| cut(&it.key));
         let range_end = span.map(|it| cut(&it.range_end)).filter(|it| !it.is_empty());
-        let (method, outcome, reason) =
-            (record.method.as_ref(), <&str>::from(verdict), verdict.reason());
+        let method = record.method.as_ref();
+        let outcome = <&str>::from(verdict);
+        let reason = verdict.reason();
         macro_rules! log {
             ($level:ident in $target:expr, $($rest:tt)+) => {
                 tracing::$level!(
@@ -172,7 +174,8 @@ impl<'a> Keys<'a> {
             Ok(text) => (text.into(), None),
             Err(_) => (STANDARD.encode(bytes).into(), Some("base64")),
         };
-        let ((key, key_encoding), (range_end, range_end_encoding)) = (text(key), text(range_end));
+        let (key, key_encoding) = text(key);
+        let (range_end, range_end_encoding) = text(range_end);
         Keys { op: operation.into(), key, range_end, key_encoding, range_end_encoding }
     }
 }

@@ -92,7 +92,8 @@ pub fn run(mut settings: Settings, reread: recovery::Reread) -> Result<(), Serve
     let executors = settings.executor_count();
     // The cores of a container may change, and the number of executors must not.
     settings.shards.get_or_insert(executors);
-    let (shared, held) = (Arc::new(Shared::default()), data_dir::inherited_connections());
+    let shared = Arc::new(Shared::default());
+    let held = data_dir::inherited_connections();
     // Comes first: the kernel ignores signals to PID 1 of a container that have no handler.
     signals::watch(Arc::clone(&shared), logging::exit).map_err(runtime_failed)?;
     let own = settings
@@ -124,9 +125,12 @@ pub fn run(mut settings: Settings, reread: recovery::Reread) -> Result<(), Serve
         Err(NotStarted::Refused(refusal)) => return Err(refuse(&refusal, lock)),
         Err(NotStarted::Failed(error)) => return Err(error),
     };
-    let (mut files, home, node) = (plan.files.clone(), plan.home, plan.config.raft.id);
+    let mut files = plan.files.clone();
+    let home = plan.home;
+    let node = plan.config.raft.id;
     lock.add(&settings.data_dir, &files.path(home.dir()))?;
-    let (peer_addr, rpc_addr) = (plan.config.gossip.identity.addr, listeners.clients[0].0.clone());
+    let peer_addr = plan.config.gossip.identity.addr;
+    let rpc_addr = listeners.clients[0].0.clone();
     let limits = limits(&settings, plan.config.max_memory_bytes);
     let common = Common {
         hashers: auth::Hashers::start(limits.password_jobs).map_err(runtime_failed)?,
@@ -289,8 +293,8 @@ fn advertise_free_port(settings: &mut Settings, listeners: &Listeners) {
 }
 
 fn warn_of_plaintext(settings: &Settings, listeners: &Listeners, shared: &Shared) {
-    let (FlagNames { tls, to_require_tls, .. }, ports) =
-        (settings.member.flag_names, listeners.open_ports(&shared.own_addresses.current()));
+    let FlagNames { tls, to_require_tls, .. } = settings.member.flag_names;
+    let ports = listeners.open_ports(&shared.own_addresses.current());
     if !ports.is_empty() {
         tracing::warn!(
             "plaintext is accepted: anyone who reaches port {} can read and change all data; see {tls}",

@@ -32,7 +32,8 @@ pub(super) fn own_address(settings: &Settings) -> Result<OwnHost, String> {
     let resolved = resolve(host)
         .map_err(|error| format!("the host of bind-addr, {host}, does not resolve: {error}"))?;
 
-    let (mut local, mut problem) = (Vec::new(), format!("{host} has no address"));
+    let mut local = Vec::new();
+    let mut problem = format!("{host} has no address");
     for ip in resolved.iter().copied() {
         let shown = if host == ip.to_string() { host.to_owned() } else { format!("{host}, {ip},") };
         match probe(ip) {
@@ -94,7 +95,8 @@ impl Hosts {
 
     fn resolve(&self, host: &str) -> Option<Vec<IpAddr>> {
         let look_up = || {
-            let (name, (sender, found)) = (host.to_owned(), mpsc::channel());
+            let name = host.to_owned();
+            let (sender, found) = mpsc::channel();
             thread::Builder::new().spawn(move || sender.send(resolve(&name))).ok()?;
             found.recv_timeout(HINT_TIMEOUT).ok()?.ok()
         };
@@ -126,7 +128,8 @@ pub(super) fn resolve_seeds(
     names: &[String],
     reported: &BTreeSet<String>,
 ) -> (Seeds, BTreeSet<String>) {
-    let (mut seeds, mut unresolved) = (Seeds::default(), BTreeSet::new());
+    let mut seeds = Seeds::default();
+    let mut unresolved = BTreeSet::new();
     for name in names {
         match host_and_port(name).map(|name| name.to_socket_addrs()) {
             None => seeds.resolved.push(vec![name.clone()]),

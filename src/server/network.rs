@@ -76,7 +76,8 @@ impl Network {
 
     /// Returns the settings for peers of a server that is given the address `addr`.
     pub(super) fn peer_settings(&self, addr: String) -> PeerSettings {
-        let (mut listeners, mut socket_files) = (Vec::new(), Vec::new());
+        let mut listeners = Vec::new();
+        let mut socket_files = Vec::new();
         // A listener at the server's own host counts as one on all addresses.
         for (listener, _) in self.listeners(Some(Ipv4Addr::UNSPECIFIED.into())).peers {
             match listener {
@@ -84,7 +85,8 @@ impl Network {
                 Address::Unix(path) => socket_files.push(format!("unix://{}", path.display())),
             }
         }
-        let (urls, is_implied) = (listable(&self.peer_urls), self.has_implied_peer_urls);
+        let urls = listable(&self.peer_urls);
+        let is_implied = self.has_implied_peer_urls;
         PeerSettings { addr, urls, is_implied, listeners, socket_files }
     }
 
@@ -115,7 +117,8 @@ impl Network {
             })?;
             Tls::load(config, protocols).map(Arc::new).map(Some)
         };
-        let (clients, peers) = (load(&self.client_tls, ALPN)?, load(&self.peer_tls, &[])?);
+        let clients = load(&self.client_tls, ALPN)?;
+        let peers = load(&self.peer_tls, &[])?;
         let sides = Sides::new(clients, peers, self.verified_hosts());
         sides.watch().map_err(|error| format!("cannot start a thread: {error}"))?;
         Ok(sides)

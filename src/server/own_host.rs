@@ -136,7 +136,8 @@ impl OwnHost {
 
     /// Returns the cause and the fix, if the server does not listen at some of its addresses.
     pub(super) fn omission(&self) -> Option<(String, String)> {
-        let (name, omitted) = (&self.name, list(&self.omitted));
+        let name = &self.name;
+        let omitted = list(&self.omitted);
         if self.omitted.is_empty() {
             None
         } else if self.listening.len() == MAX_ADDRESSES {
@@ -156,7 +157,8 @@ impl OwnHost {
 
     /// Publishes the addresses of a name, now and until the process ends. Returns the first one.
     pub(super) fn follow(mut self, published: &HostAddresses) -> Result<IpAddr, String> {
-        let (first, published) = (self.first, published.clone());
+        let first = self.first;
+        let published = published.clone();
         if first.is_unspecified() || self.name.parse::<IpAddr>().is_ok() {
             return Ok(first);
         }
@@ -186,7 +188,8 @@ impl OwnHost {
         self.routes = SeedRoutes::find(std::mem::take(&mut self.routes.seeds));
         self.update(probe);
 
-        let (host, addresses) = (&self.name, list(&self.listening));
+        let host = &self.name;
+        let addresses = list(&self.listening);
         if self.listening.is_empty() && !before.listening.is_empty() {
             tracing::warn!(host, "this server's name has no address to listen on; waiting for one");
         } else if self.listening != before.listening {

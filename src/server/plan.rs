@@ -94,7 +94,8 @@ pub(super) fn prepare(
     )
     .after(decision);
     let tunnel_from = settings.network.tunnels_gossip.then_some(name);
-    let (node, host) = (startup.asker(), shared.own_addresses.clone());
+    let node = startup.asker();
+    let host = shared.own_addresses.clone();
     let mut peers = PeerConfig { listeners, host, node, seed: random_u64(), tls, tunnel_from };
     let (launch, announcer) =
         data_dir::start(startup, settings, &peers, Rc::clone(&hosts), shared)?;
@@ -123,8 +124,8 @@ pub(super) fn prepare(
         tracing::warn!(%error, "cannot keep etcd from starting with this --wal-dir");
     }
     let Launch { home, storage, first_ops, recovered, seeds, advertised, .. } = launch;
-    let (seeds, address) =
-        ([settings.member.start_join_addrs.clone(), seeds].concat(), (advertised, given));
+    let seeds = [settings.member.start_join_addrs.clone(), seeds].concat();
+    let address = (advertised, given);
     Ok(Plan {
         files,
         home,

@@ -195,7 +195,8 @@ fn check_io(settings: &Settings) -> Vec<Check> {
         if let Some(fix) = &mut check.fix {
             if io == Io::Auto {
                 *fix = format!("using epoll; for io_uring, {fix}");
-                (check.outcome, io) = (Outcome::Warn, Io::Epoll);
+                check.outcome = Outcome::Warn;
+                io = Io::Epoll;
             } else {
                 fix.push_str("; or use --io auto");
             }
@@ -231,7 +232,8 @@ fn check_jwt(jwt: &JwtConfig) -> Option<Check> {
 
 fn check_tls(settings: &Settings) -> Vec<Check> {
     let network = &settings.network;
-    let (clients, peers) = (load(network.client_tls.as_ref()), load(network.peer_tls.as_ref()));
+    let clients = load(network.client_tls.as_ref());
+    let peers = load(network.peer_tls.as_ref());
     let refusal = peers.iter().flatten().find_map(|tls| check_acceptance(settings, tls, None));
     let mut results = Vec::from_iter(clients.into_iter().chain(peers).map(|it| it.map(drop)));
     results.dedup();

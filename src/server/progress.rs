@@ -46,7 +46,8 @@ mod tests {
 
     #[test]
     fn a_catch_up_logs_after_five_seconds_and_then_at_that_interval() {
-        let (mut pace, began) = (Pace(None), Instant::now());
+        let mut pace = Pace(None);
+        let began = Instant::now();
         assert!((0..12).filter(|it| pace.is_due(began + Duration::from_secs(*it))).eq([5, 10]));
     }
 }

@@ -49,7 +49,8 @@ impl Nesting {
 
     /// Returns the number of elements. Decoding reports what is malformed.
     pub(super) fn check(self, message: &[u8], limits: TxnLimits) -> Result<usize, Error> {
-        let (mut elements, most) = (0, limits.all_operations());
+        let mut elements = 0;
+        let most = limits.all_operations();
         let _is_whole = self.count(message, 0, most, &mut elements);
         match self {
             _ if elements <= most => Ok(elements),

@@ -208,7 +208,8 @@ impl Service {
             if let Some(record) = &mut call.trace.draft {
                 record.subject.amend(&call.envelope.request, &applied, self.replica.store());
             }
-            (call.progress.applied, call.progress.is_in_doubt) = (Some(applied), false);
+            call.progress.applied = Some(applied);
+            call.progress.is_in_doubt = false;
             self.run(id, false, now_ms);
         }
         self.send_results();
@@ -217,13 +218,15 @@ impl Service {
     /// Continues a call whose job has run.
     pub fn job_done(&mut self, id: CallId, result: JobResult, now_ms: u64) {
         let Some(Call { envelope, progress, .. }) = self.calls.get(id) else { return };
-        let (auth, tokens) = (self.replica.store().auth(), self.shared.tokens.get_mut());
+        let auth = self.replica.store().auth();
+        let tokens = self.shared.tokens.get_mut();
         if let Request::Authenticate(login) = &envelope.request {
             handlers::auth::remember(&login.name, login.password.as_bytes(), &result, auth, tokens);
         } else if let Credential::Password(login) = &envelope.head.credential {
             handlers::auth::remember(&login.name, &login.password, &result, auth, tokens);
         }
-        (progress.job, progress.permits) = (Some(Box::new(result)), None);
+        progress.job = Some(Box::new(result));
+        progress.permits = None;
         self.run(id, false, now_ms);
     }
 
@@ -479,7 +482,8 @@ impl Service {
 
     /// Sends the last response of a call. A large one is charged until the client has taken it.
     fn respond(&mut self, id: CallId, response: Response, now_ms: u64) {
-        let (bytes, limits) = (response.len_bytes(), &self.shared.limits);
+        let bytes = response.len_bytes();
+        let limits = &self.shared.limits;
         let Call { progress, wait, envelope, .. } = self.calls.open(id);
         // A lock is released if the transport cannot send its grant.
         if bytes <= limits.small_response_bytes
@@ -522,7 +526,8 @@ impl Service {
             let cx =
                 &mut Context { replica, watchers, shared, id, progress, has_turn: false, now_ms };
             if !stream.shed(max_items, cx) {
-                (*is_closed, *first) = (true, Some(Box::new(result)));
+                *is_closed = true;
+                *first = Some(Box::new(result));
                 return self.wait(id, Wait::Turn, None, now_ms);
             }
             stream.close(cx);
@@ -550,8 +555,8 @@ impl Service {
 
     fn keep_watched_history(&mut self) {
         let share = if self.replica.is_memory_scarce() { 4 } else { 1 };
-        let (max_bytes, loans) =
-            (self.shared.limits.watched_history_bytes / share, self.shared.loans.get_mut());
+        let max_bytes = self.shared.limits.watched_history_bytes / share;
+        let loans = self.shared.loans.get_mut();
         let watched = self.watchers.watched(self.replica.store(), loans, max_bytes);
         self.replica.reader().set_watched(watched);
     }

@@ -39,7 +39,8 @@ pub(super) fn admit(
     has_begun: bool,
     cx: &mut Context<'_>,
 ) -> Handled<()> {
-    let (auth, row) = (cx.replica.store().auth(), request.method().row());
+    let auth = cx.replica.store().auth();
+    let row = request.method().row();
     if cx.progress.caller.checked == Some(auth.version()) || row.right == Right::Public {
         return Ok(());
     }
@@ -154,7 +155,8 @@ fn identify(
     has_begun: bool,
     cx: &Context<'_>,
 ) -> Result<UserId, AuthError> {
-    let (auth, caller) = (cx.replica.store().auth(), &cx.progress.caller);
+    let auth = cx.replica.store().auth();
+    let caller = &cx.progress.caller;
     match credential {
         _ if !auth.is_enabled() => Ok(UserId::NOBODY),
         Credential::None => Err(AuthError::UserEmpty),

@@ -257,7 +257,8 @@ impl Revisions {
     /// Returns the revisions that the header `name` matches. It is `*`, or a list of entity tags.
     fn parse(name: &str, text: &[u8], matches_weak: bool) -> Result<Revisions, Error> {
         let malformed = |fault: &str| Error::MalformedHeader(format!("{name} {fault}"));
-        let (mut rest, mut revisions) = (text.trim_ascii(), BTreeSet::new());
+        let mut rest = text.trim_ascii();
+        let mut revisions = BTreeSet::new();
         if rest == b"*" {
             return Ok(Revisions::Except([MISSING].into()));
         }

@@ -200,7 +200,8 @@ fn checksum(prefix: &[u8], position: &[u8]) -> [u8; 4] {
 
 /// Decodes strictly. A decoder for URLs would keep a stray `%`, and so hide a key that was not encoded.
 pub(super) fn percent_decode(path: &[u8]) -> Option<Vec<u8>> {
-    let (mut bytes, mut key) = (path.iter().copied(), Vec::new());
+    let mut bytes = path.iter().copied();
+    let mut key = Vec::new();
     while let Some(byte) = bytes.next() {
         let mut digit = || char::from(bytes.next()?).to_digit(16);
         key.push(if byte == b'%' { (16 * digit()? + digit()?) as u8 } else { byte });

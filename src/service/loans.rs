@@ -150,7 +150,8 @@ impl Loans {
         scanned: Revision,
         limits: &Limits,
     ) -> Option<(Events, Revision)> {
-        let (key, range_end) = ([0].into(), [0].into());
+        let key = [0].into();
+        let range_end = [0].into();
         let all = Filter { key, range_end, previous_after: Some(Revision(0)), ..Filter::default() };
         let allowance =
             &mut Allowance { visits: 4 * limits.turn_keys, bytes: limits.relayed_bytes() };

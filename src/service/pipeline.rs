@@ -48,7 +48,8 @@ enum Field<'a> {
 /// # Errors
 /// When the rest cannot be divided into calls.
 pub fn take_call(message: &mut Bytes) -> Result<Option<Envelope>, Error> {
-    let (mut rest, mut call) = (&message[..], None);
+    let mut rest = &message[..];
+    let mut call = None;
     while call.is_none() && !rest.is_empty() {
         call = match take_field(&mut rest) {
             Some((ITEMS, Field::Message(fields))) => Some(envelope(fields, message)),
@@ -61,7 +62,10 @@ pub fn take_call(message: &mut Bytes) -> Result<Option<Envelope>, Error> {
 }
 
 fn envelope(mut fields: &[u8], message: &Bytes) -> Envelope {
-    let (mut id, mut timeout_ms, mut request, mut is_valid) = (0, 0, None, true);
+    let mut id = 0;
+    let mut timeout_ms = 0;
+    let mut request = None;
+    let mut is_valid = true;
     while !fields.is_empty() {
         match take_field(&mut fields) {
             Some((ID, Field::Number(number))) => id = number,

@@ -290,7 +290,8 @@ impl Encode for WatchPart {
     fn put_sharing(&self, out: &mut BytesMut, prefix: Prefix, chunks: &mut VecDeque<Bytes>) {
         const VALUE: u8 = 5;
         self.put_with(out, prefix, |tag, version, out| {
-            let (fields, value_bytes) = (key_value(version, false), version.value().len());
+            let fields = key_value(version, false);
+            let value_bytes = version.value().len();
             if value_bytes < SHARED_VALUE_BYTES {
                 return put_message(tag, &fields, out);
             }

@@ -13,7 +13,8 @@ impl<T> Default for Slots<T> {
 
 impl<T> Slots<T> {
     pub(super) fn insert(&mut self, id: CallId, value: T) {
-        let (executor, slot) = (usize::from(id.executor), id.slot as usize);
+        let executor = usize::from(id.executor);
+        let slot = id.slot as usize;
         if executor >= self.0.len() {
             self.0.resize_with(executor + 1, Vec::new);
         }

@@ -129,7 +129,8 @@ impl Solo {
         observe: &mut dyn FnMut(&Service),
     ) -> Vec<(CallId, Output)> {
         self.now_ms += elapsed_ms;
-        let (service, now_ms) = (&mut self.service, self.now_ms);
+        let service = &mut self.service;
+        let now_ms = self.now_ms;
         service.tick(now_ms);
         let mut is_busy = true;
         while is_busy {

@@ -100,7 +100,8 @@ impl Solo {
 
     /// Reads the stream in slot [`STREAM`] until it is idle or has ended. Returns its messages.
     fn read<M: Message + Default>(&mut self, elapsed_ms: u64) -> Vec<M> {
-        let (mut bytes, mut outputs) = (BytesMut::new(), self.run(elapsed_ms));
+        let mut bytes = BytesMut::new();
+        let mut outputs = self.run(elapsed_ms);
         while !outputs.is_empty() {
             for (_, output) in outputs.into_iter().filter(|(call, _)| *call == id(STREAM)) {
                 let response = match output {
@@ -129,7 +130,8 @@ impl Solo {
 }
 
 fn put(key: usize, value_bytes: usize) -> pb::PutRequest {
-    let (key, value) = (format!("k{key:05}").into(), vec![7; value_bytes].into());
+    let key = format!("k{key:05}").into();
+    let value = vec![7; value_bytes].into();
     pb::PutRequest { key, value, ..Default::default() }
 }
 
@@ -171,7 +173,8 @@ fn only_administrators_change_the_members_or_the_leader() {
 fn requests_are_accepted_up_to_their_limits() {
     let mut solo = ready(Limits::default());
     let mut set = |key_bytes, value_bytes| {
-        let (key, value) = ("k".repeat(key_bytes), vec![0; value_bytes].into());
+        let key = "k".repeat(key_bytes);
+        let value = vec![0; value_bytes].into();
         solo.call::<()>(Request::Set(api::SetRequest { key, value }))
     };
     assert_eq!((set(1, 0), set(MAX_KEY_BYTES, MAX_VALUE_BYTES)), (Ok(()), Ok(())));

@@ -133,7 +133,9 @@ impl<C: Copy + Ord> Watchers<C> {
     }
 
     pub(super) fn counts(&self) -> WatchCounts {
-        let (open, events, compacted) = (self.all.len(), self.sent_events, self.compacted);
+        let open = self.all.len();
+        let events = self.sent_events;
+        let compacted = self.compacted;
         WatchCounts {
             open,
             behind: self.behind.range(..LENT).map(|(_, count)| count).sum(),
@@ -155,12 +157,13 @@ impl<C: Copy + Ord> Watchers<C> {
     /// Adds a watcher of the events from revision `next` on, to a store at revision `last`.
     pub(super) fn add(&mut self, call: C, filter: Filter, next: Revision, last: Revision) -> Slot {
         if self.all.is_empty() {
-            (self.scan, self.waking) = (Cursor::at(last.next()), None);
+            self.scan = Cursor::at(last.next());
+            self.waking = None;
         }
         let prefix = range_prefix(&filter.key, &filter.range_end);
         prefix.inspect(|prefix| count_up(&mut self.prefix_lengths, prefix.len()));
-        let (prefix_hash, options) =
-            (crc32fast::hash(prefix.unwrap_or(&filter.key)), Options::default());
+        let prefix_hash = crc32fast::hash(prefix.unwrap_or(&filter.key));
+        let options = Options::default();
         let slot =
             self.all.insert(Watcher { filter, options, call, next, prefix_hash, parked_at: None })
                 as Slot;
@@ -253,9 +256,11 @@ impl<C: Copy + Ord> Watchers<C> {
     /// Continues the scan for about `max_visits` events and watchers. Returns the calls that have
     /// woken watchers now, and had none before.
     pub(super) fn scan(&mut self, store: &Store, max_visits: usize) -> Vec<C> {
-        let (mut calls, mut visits) = (Vec::new(), max_visits);
+        let mut calls = Vec::new();
+        let mut visits = max_visits;
         if self.scan.revision < store.first_kept_event() && self.waking.is_none() {
-            let (cause, hashes) = (Cause::Loss(store.first_kept_event()), self.parked.keys());
+            let cause = Cause::Loss(store.first_kept_event());
+            let hashes = self.parked.keys();
             self.waking =
                 Some(Waking { cause, hashes: hashes.copied().collect(), left: usize::MAX });
         }

@@ -90,7 +90,8 @@ pub(super) fn recover(
 }
 
 fn encode(node: NodeId, acceptor: &Acceptor) -> Vec<u8> {
-    let (mut covered, body) = (Vec::new(), acceptor.to_bytes());
+    let mut covered = Vec::new();
+    let body = acceptor.to_bytes();
     covered.put_u32_le(body.len() as u32);
     covered.put_u64_le(node.0);
     covered.extend(body);
@@ -100,7 +101,8 @@ fn encode(node: NodeId, acceptor: &Acceptor) -> Vec<u8> {
 fn decode(mut bytes: &[u8]) -> Option<(NodeId, Acceptor)> {
     let crc = bytes.try_get_u32_le().ok()?;
     let covered = bytes;
-    let (len_bytes, node) = (bytes.try_get_u32_le().ok()? as usize, bytes.try_get_u64_le().ok()?);
+    let len_bytes = bytes.try_get_u32_le().ok()? as usize;
+    let node = bytes.try_get_u64_le().ok()?;
     let body = bytes.get(..len_bytes)?;
     let is_sound = crc32fast::hash(&covered[..covered.len() - bytes.len() + len_bytes]) == crc;
     let acceptor = Acceptor::from_bytes(body).filter(|_| is_sound)?;

@@ -104,7 +104,8 @@ impl Storage {
     /// Makes the next mark say that the log had the entry `lost`, so that recovery reports damage.
     /// Nothing may be appended afterwards.
     pub fn note_lost(&mut self, lost: Index) {
-        let (sequence, segment) = (self.wal.last_block().sequence + 1, self.wal.end().0);
+        let sequence = self.wal.last_block().sequence + 1;
+        let segment = self.wal.end().0;
         self.end_mark.follow(LastBlock { sequence, segment, index: lost });
     }
 }

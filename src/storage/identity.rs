@@ -62,7 +62,8 @@ impl Identity {
 
     pub(super) fn promise_in(payload: &[u8]) -> Option<Promise> {
         let number = |at: usize| Some(u64::from_le_bytes(*payload.get(at..)?.first_chunk()?));
-        let (node, second) = (number(16)?, number(24)?);
+        let node = number(16)?;
+        let second = number(24)?;
         Some(match second & BALLOT_BIT {
             0 => Promise::Pledge([node, second]),
             _ => Promise::Ballot(Ballot { round: second as u32, node }),

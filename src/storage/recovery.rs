@@ -83,7 +83,8 @@ impl Recovered<StoredLog> {
 /// # Errors
 /// When the read has failed, or not even the first entry is sound.
 pub fn entries_in(extent: &Extent, read: io::Result<Bytes>) -> Result<Vec<Entry>, RecoveryError> {
-    let (file, offset) = (extent.file(), extent.offset());
+    let file = extent.file();
+    let offset = extent.offset();
     let entries = extent.entries(&read.map_err(|source| RecoveryError::Read { file, source })?);
     if entries.is_empty() {
         return Err(RecoveryError::Damaged { file, offset, damage: Damage::Block });
@@ -336,7 +337,8 @@ pub(super) fn recover(
         (wal, mark),
         snapshots,
     );
-    (storage.promise, storage.acceptor) = (promise, acceptor);
+    storage.promise = promise;
+    storage.acceptor = acceptor;
     Ok(Some(Recovered { storage, identity, hard_state, snapshot, entries, repairs, report }))
 }
 

@@ -201,7 +201,8 @@ pub fn salvage(disk: &impl Disk, skips_damage: bool) -> Result<Salvage, Recovery
                 .push(missing.map_or(Finding::UnknownVersions(file), |count| {
                     Finding::Versions(file, count)
                 }));
-            (found.snapshot, found.missing_versions) = (meta, missing);
+            found.snapshot = meta;
+            found.missing_versions = missing;
             found.entries.clear();
         }
         intact().for_each(|entry| found.push(entry));
@@ -236,7 +237,8 @@ impl Salvage {
                 Ok(it)
                     if it.meta.index == index && self.cluster.is_none_or(|c| c == it.cluster) =>
                 {
-                    (self.snapshot, self.missing_versions) = (it.meta, Some(0));
+                    self.snapshot = it.meta;
+                    self.missing_versions = Some(0);
                     break;
                 }
                 Ok(_) => self.note(RecoveryError::Foreign { file })?,
@@ -281,7 +283,8 @@ fn continuation<'a>(run: &'a Run, snapshot: &SnapshotMeta) -> Option<&'a [Entry]
 
 /// Returns the header of a damaged snapshot, if that is intact, and the number of lost versions.
 fn partial_snapshot(disk: &impl Disk, index: Index) -> Option<(SnapshotMeta, Option<u64>)> {
-    let (file, mut header) = (FileName::Snapshot(index), None);
+    let file = FileName::Snapshot(index);
+    let mut header = None;
     let missing = read_intact_parts(disk, file, |part| {
         if let SnapshotPart::Header { meta, .. } = part {
             header = Some(meta);

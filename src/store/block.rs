@@ -99,7 +99,8 @@ impl Drop for Block {
         }
         // Other threads have finished reading.
         fence(Ordering::Acquire);
-        let (slab, bytes) = (self.head().slab, size_of::<Head>() + self.bytes().len());
+        let slab = self.head().slab;
+        let bytes = size_of::<Head>() + self.bytes().len();
         // SAFETY: `new` has allocated it so, and this was the last clone.
         unsafe { pool::free(self.0.cast(), slab, bytes) };
     }
@@ -132,7 +133,8 @@ mod tests {
             for _ in 0..20_000 {
                 if prng.below(1000) as usize >= blocks.len() {
                     let around = [30, 1000, 1090, 4096, 20_000, 32_740][prng.below(6) as usize];
-                    let (header, len) = (prng.below(256), around + prng.below(8) as usize);
+                    let header = prng.below(256);
+                    let len = around + prng.below(8) as usize;
                     let bytes = filled(header, len);
                     let parts = [&bytes[..7], &bytes[7..]];
                     blocks.push(Block::new(header, &parts, |bytes| [bytes.len() as u8]));

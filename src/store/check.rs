@@ -47,7 +47,8 @@ impl TxnLimits {
     /// fields of later versions.
     #[must_use]
     pub const fn message_bytes(self) -> usize {
-        let (least, padded) = (2 * (MAX_KEY_BYTES + MAX_VALUE_BYTES), self.bytes + (512 << 10));
+        let least = 2 * (MAX_KEY_BYTES + MAX_VALUE_BYTES);
+        let padded = self.bytes + (512 << 10);
         if padded > least { padded } else { least }
     }
 }
@@ -172,12 +173,15 @@ pub struct Deleted(Written);
 impl Deleted {
     /// Adds the next delete. Returns the parts of its range that no earlier one covers, in ascending order.
     pub fn add(&mut self, delete: &DeleteRangeRequest) -> Vec<RangeRequest> {
-        let (mut next, end, mut gaps) = (&delete.key, end_of(delete), Vec::new());
+        let mut next = &delete.key;
+        let end = end_of(delete);
+        let mut gaps = Vec::new();
         let before = self.0.deletes.range::<Bytes, _>(..next).next_back();
         let within = self.0.deletes.range::<Bytes, _>(next..).take_while(|(it, _)| **it < end);
         for (start, after) in before.into_iter().chain(within).chain([(&end, &end)]) {
             if next < start {
-                let (key, range_end) = (next.clone(), start.clone());
+                let key = next.clone();
+                let range_end = start.clone();
                 gaps.push(RangeRequest { key, range_end, ..RangeRequest::default() });
             }
             next = next.max(after);
@@ -207,7 +211,8 @@ impl Written {
     /// Returns what a list may write. As in etcd, a key has one write, except that an inner transaction may delete what
     /// an earlier inner one has put.
     fn by_all(operations: &[RequestOp], format: Format) -> Result<Written, StoreError> {
-        let (mut all, mut own) = (Written::default(), Written::default());
+        let mut all = Written::default();
+        let mut own = Written::default();
         let has_inner =
             operations.iter().any(|it| matches!(it.request, Some(Request::RequestTxn(_))));
         for RequestOp { request } in operations {
@@ -217,7 +222,8 @@ impl Written {
                     !all.deletes(key) && all.puts.insert(key.clone())
                 }
                 Some(Request::RequestDeleteRange(delete)) => {
-                    let (key, end) = (&delete.key, end_of(delete));
+                    let key = &delete.key;
+                    let end = end_of(delete);
                     all.delete(key.clone(), end.clone());
                     !all.puts_within(key, &end)
                 }

@@ -281,7 +281,8 @@ mod tests {
             withdraw(&mut store, 1, min_epoch);
             assert_ne!(store.history_hash(), before);
         }
-        let (mut view, mut copy) = (store.open_snapshot(Reader::Server), Store::new(2, false, 16));
+        let mut view = store.open_snapshot(Reader::Server);
+        let mut copy = Store::new(2, false, 16);
         copy.restore(store.revision(), store.history_start());
         while let Some(page) = store.next_page(&mut view, 1 << 10) {
             copy.load_leases(&page.leases);

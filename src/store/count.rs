@@ -56,7 +56,8 @@ struct PageCount {
 impl Counting {
     /// Begins to count a range without the help of other reads.
     pub(super) fn new((start, end): (&[u8], Option<&[u8]>), revision: Revision) -> Counting {
-        let (start, end) = (Key::from(start), end.map(Key::from));
+        let start = Key::from(start);
+        let end = end.map(Key::from);
         Counting { revision, start, end, count: 0, spent: 0, undone: None, page: None }
     }
 }
@@ -117,7 +118,8 @@ impl Store {
 
     /// Visits further chunks. Returns true at the end of the range. Begins the undo if that is cheaper.
     fn visit_changed(&self, counting: &mut Counting, until: u64) -> bool {
-        let (revision, end) = (counting.revision, counting.end.as_deref());
+        let revision = counting.revision;
+        let end = counting.end.as_deref();
         let later = self.events_after(revision).len();
         // Events of the first format do not tell whether they created their key.
         let has_events = self.history_start().is_some_and(|start| start.revision <= revision);
@@ -156,7 +158,8 @@ impl Store {
         self.work.charge(events.div_ceil(COUNTED_EVENTS));
         undone.start += events as u64;
 
-        let (start, end) = (&start[..], end.as_deref());
+        let start = &start[..];
+        let end = end.as_deref();
         for event in self.events.iter_from(first as usize).take(events) {
             let Item { key, value, writes, .. } = event.item();
             if writes <= 1 && start <= key && end.is_none_or(|end| key < end) {

@@ -214,7 +214,8 @@ impl Deciding {
         store: &Store,
         until: u64,
     ) -> Result<Option<bool>, StoreError> {
-        let (revision, meter) = (self.revision, &store.work);
+        let revision = self.revision;
+        let meter = &store.work;
         if compare.range_end.is_empty() {
             meter.charge(1);
             return Ok(Some(matches(compare, store.get_at(&compare.key, revision), store)));
@@ -299,7 +300,8 @@ impl Deciding {
         delete: Option<DeleteRangeRequest>,
         store: &Store,
     ) -> Result<(), StoreError> {
-        let (is_range, limit) = (!range.range_end.is_empty(), range.limit);
+        let is_range = !range.range_end.is_empty();
+        let limit = range.limit;
         self.charge(usize::from(is_range))?;
         let max_bytes = self.left.saturating_add(1).saturating_mul(VISIT_BYTES);
         let max_bytes = max_bytes.min(MAX_RESPONSE_BYTES);

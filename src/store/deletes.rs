@@ -70,7 +70,8 @@ impl Store {
 
 impl Deletes {
     pub(super) fn new(max_ranges: usize, floor: Revision) -> Deletes {
-        let (ranges, joined_bytes) = (Vec::new(), usize::MAX);
+        let ranges = Vec::new();
+        let joined_bytes = usize::MAX;
         Deletes { max_ranges, floor, ranges, sorted: 0, key_bytes: 0, joined_bytes }
     }
 

@@ -61,8 +61,10 @@ impl Store {
     /// if the estimate itself takes more than `max_work`.
     #[must_use]
     pub fn estimate(&self, request: &TxnRequest, max_work: usize) -> Option<Estimate> {
-        let (began, until) = (self.work(), self.work.after(max_work));
-        let (sum, deletes) = (Estimate::default(), Vec::new());
+        let began = self.work();
+        let until = self.work.after(max_work);
+        let sum = Estimate::default();
+        let deletes = Vec::new();
         let mut estimating = Estimating { store: self, until, sum, put_bytes: 0, deletes };
         estimating.add_txn(request)?;
         let Estimate { keys, bytes, has_ranges } = estimating.sum;
@@ -77,13 +79,17 @@ impl Store {
     /// When the transaction would delay the writes of all members for too long.
     pub fn check_work(&self, request: &TxnRequest) -> Result<(), StoreError> {
         let until = self.work.after(MAX_TXN_VISITS);
-        let (mut passed, mut most_passed, mut compared_bytes) = (0, 0, 0);
+        let mut passed = 0;
+        let mut most_passed = 0;
+        let mut compared_bytes = 0;
         for range in ranges(request) {
             if range.revision > 0 {
-                let (start, end) = (&range.key, upper_bound(&range.range_end));
+                let start = &range.key;
+                let end = upper_bound(&range.range_end);
                 let deleted =
                     self.order().count_all(start, end, &self.work) - self.count(start, end);
-                (passed, most_passed) = (passed + deleted, most_passed.max(deleted));
+                passed = passed + deleted;
+                most_passed = most_passed.max(deleted);
             }
             if range.sort_target() == SortTarget::Value
                 && self.format < Format::SORTS_METERED

@@ -48,7 +48,9 @@ pub(super) fn candidates<'a>(
     meter: &Meter,
 ) -> impl Iterator<Item = usize> + use<'a> {
     let Part { position, slots: Range { start, end }, summary: EventIndex(index), .. } = part;
-    let (mut found, mut scanned, mut counted_from) = (Vec::new(), start..end, end);
+    let mut found = Vec::new();
+    let mut scanned = start..end;
+    let mut counted_from = end;
     if scanned.len() > FEW_EVENTS {
         let mut sorted = index.borrow_mut();
         sorted.update(&part, meter);
@@ -122,7 +124,8 @@ impl Sorted {
             return None;
         }
         let key = |slot: &u16| event(part, *slot).key();
-        let (end, [puts, deletes]) = (upper_bound(&filter.range_end), &self.by_key);
+        let end = upper_bound(&filter.range_end);
+        let [puts, deletes] = &self.by_key;
         let found = [(puts, filter.omits_puts), (deletes, filter.omits_deletes)].map(
             |(all, is_omitted)| {
                 let all = if is_omitted { &[] } else { &all[..] };

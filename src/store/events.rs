@@ -237,7 +237,8 @@ impl Store {
             if wants_all_previous && (at - first).is_multiple_of(PREFETCH_KEYS) {
                 self.prefetch_replaced(self.events.iter_from(at).take(end - at));
             }
-            let (version, revision) = (&self.events[at], self.events[at].revision());
+            let version = &self.events[at];
+            let revision = self.events[at].revision();
             if allowance.is_spent() && at > first {
                 if revision > cursor.revision {
                     // The next read begins this revision again.

@@ -22,7 +22,8 @@ impl Hints {
             self.adapt(versions, key);
         }
         let hint = self.of(key);
-        let (mut low, mut high) = (0, versions.len());
+        let mut low = 0;
+        let mut high = versions.len();
         while low < high {
             let middle = low.midpoint(high);
             if self.values[middle] == 0 {

@@ -258,7 +258,8 @@ impl Store {
         }
 
         // Versions of its revision may also follow the event. They stay.
-        let (key, mut is_passed) = (event.key(), false);
+        let key = event.key();
+        let mut is_passed = false;
         self.free_older(event, |older| {
             if older.is(event) {
                 is_passed = true;
@@ -278,7 +279,8 @@ impl Store {
 
     /// Frees the replaced versions of an event's key, oldest first, while they are outdated.
     fn free_older(&mut self, event: &Version, mut is_outdated: impl FnMut(&Version) -> bool) {
-        let (key, until) = (event.key(), event.revision());
+        let key = event.key();
+        let until = event.revision();
         let hash = self.older.hash(key);
         let Some(older) = self.older.get_mut(hash, key) else { return };
         while is_outdated(older.first()) {

@@ -91,7 +91,8 @@ mod tests {
     }
 
     fn hash(store: &mut Store, page_bytes: usize) -> Option<StateHash> {
-        let (mut view, mut hash) = (store.open_state(), StateHash::default());
+        let mut view = store.open_state();
+        let mut hash = StateHash::default();
         loop {
             let page = store.next_page(&mut view, page_bytes).filter(|page| store.verify(page))?;
             hash = hash.plus(page.state_hash());
@@ -103,7 +104,8 @@ mod tests {
 
     #[test]
     fn the_hash_covers_keys_and_leases_but_no_history() {
-        let (mut one, mut other) = (store(1), store(2));
+        let mut one = store(1);
+        let mut other = store(2);
         other.replay(Command::Compact(other.revision()));
         let mut seen = vec![hash(&mut one, 1)];
         assert_eq!(seen, [hash(&mut other, 1 << 20)]);
@@ -130,13 +132,15 @@ mod tests {
 
     #[test]
     fn apply_finds_damage_in_a_value_that_it_compares_or_copies() {
-        let (key, target) = (bytes::Bytes::from("a"), CompareTarget::Value.into());
+        let key = bytes::Bytes::from("a");
+        let target = CompareTarget::Value.into();
         let compare = vec![Compare { key: key.clone(), target, ..Compare::default() }];
         let put = PutRequest { key, ignore_value: true, ..PutRequest::default() };
         let success = vec![RequestOp { request: Some(Request::RequestPut(put)) }];
         let empty = TxnRequest::default;
         for txn in [TxnRequest { compare, ..empty() }, TxnRequest { success, ..empty() }] {
-            let (mut store, txn) = (store(1), Command::Txn(Box::new(txn)));
+            let mut store = store(1);
+            let txn = Command::Txn(Box::new(txn));
             store.apply(&txn);
             assert!(store.flip_bit(b"a") && !store.is_damaged());
             store.apply(&txn);

@@ -15,8 +15,9 @@ impl Store {
     pub fn restore(&mut self, revision: Revision, history: Option<HistoryStart>) {
         assert!(self.is_empty() && self.events.is_empty(), "a snapshot replaces the whole store");
         let start = history.unwrap_or(HistoryStart { format: Format::FIRST, revision });
-        (self.format, self.revision, self.retention.compacted) =
-            (start.format, revision, start.revision);
+        self.format = start.format;
+        self.revision = revision;
+        self.retention.compacted = start.revision;
         self.deletes.restart(NO_SUMMARY);
         self.is_loading = true;
     }
@@ -75,7 +76,8 @@ impl Store {
 
     /// Notes that all keys of the snapshot are loaded.
     pub fn loaded(&mut self) {
-        (self.is_loading, self.retention.recorded) = (false, 0);
+        self.is_loading = false;
+        self.retention.recorded = 0;
         // The member that wrote the snapshot may have given up the events of the compacted revision.
         let has_events =
             self.events.get(0).is_some_and(|first| first.revision() == self.retention.compacted);

@@ -119,7 +119,9 @@ impl Store {
     /// When a command is paused.
     pub fn defragment(&mut self, start: &[u8]) -> Option<Vec<u8>> {
         assert!(self.paused.is_none(), "changes are published in the order of their revisions");
-        let (mut moves, mut bytes, mut next) = (Vec::new(), 0, None);
+        let mut moves = Vec::new();
+        let mut bytes = 0;
+        let mut next = None;
         for (visited, old) in self.order().range(start, None).enumerate() {
             if visited == MOVED_KEYS || bytes >= MOVED_BYTES {
                 next = Some(old.key().to_vec());

@@ -325,7 +325,8 @@ impl Store {
         }
 
         assert!(self.paused.is_none(), "commands are applied one after another");
-        let (next, work) = (self.next_revision(), self.work());
+        let next = self.next_revision();
+        let work = self.work();
         if self.auth.is_enabled()
             && let Err(refusal) = self.check_rights(&command)
         {
@@ -557,7 +558,8 @@ impl Store {
     pub fn clear(&mut self) -> Garbage {
         self.sizes = Sizes::default();
         let unread = self.retention.clear(self.events.len());
-        (self.paused, self.auth) = (None, Auth::default());
+        self.paused = None;
+        self.auth = Auth::default();
         if let Some(changes) = &mut self.changes {
             *changes = Changes { is_cleared: true, versions: Vec::new() };
         }

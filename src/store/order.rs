@@ -67,7 +67,8 @@ pub(super) struct Order {
 
 impl Default for Order {
     fn default() -> Order {
-        let (mut chunks, mut sections) = (Slab::new(), Slab::new());
+        let mut chunks = Slab::new();
+        let mut sections = Slab::new();
         let section = sections.insert(Section { chunks: 1, ..Section::default() });
         let chunk = chunks.insert(Chunk { section, ..Chunk::default() });
         Order {
@@ -167,7 +168,8 @@ impl Order {
     /// Replaces the version of a key, and returns its place. Passing that for the next replacement spares
     /// the search.
     pub(super) fn replace(&mut self, old: &Version, version: Version, seen: Place) -> Place {
-        let (was_live, is_live) = (!old.is_deleted(), !version.is_deleted());
+        let was_live = !old.is_deleted();
+        let is_live = !version.is_deleted();
         let (number, position) = self.find(old, seen);
         let chunk = &mut self.chunks[number];
         if !(is_live && was_live) {
@@ -191,7 +193,8 @@ impl Order {
     /// Adds the chunk of a key to `live_bounds`, or removes it.
     fn reindex(&mut self, key: &[u8]) {
         let (bound, number) = self.chunk_of(key);
-        let (bound, chunk) = (bound.clone(), &self.chunks[number]);
+        let bound = bound.clone();
+        let chunk = &self.chunks[number];
         if chunk.live > 0 {
             self.live_bounds.insert(bound, number);
         } else {
@@ -233,7 +236,8 @@ impl Order {
             let live = chunk.live;
             for at in 0..chunk.versions.len() {
                 if let Some((_, delete)) = pairs.next_if(|(old, _)| old.is(&chunk.versions[at])) {
-                    (chunk.live, chunk.counted_from) = (chunk.live - 1, delete.revision());
+                    chunk.live = chunk.live - 1;
+                    chunk.counted_from = delete.revision();
                     chunk.versions[at] = delete;
                     chunk.mark(at, true);
                 }
@@ -511,50 +515,51 @@ mod tests {
     }
 
     proptest! {
-        #[test]
-        fn an_order_is_a_sorted_map(
-            steps in proptest::collection::vec((0u16..2_000, 0u8..4), 0..4_000),
-            ranges in proptest::collection::vec((0u16..2_000, proptest::option::of(0u16..2_000)), 8),
-        ) {
-            let mut order = Order::default();
-            let mut places: BTreeMap<Vec<u8>, Place> = BTreeMap::new();
-            let mut model: BTreeMap<Vec<u8>, Version> = BTreeMap::new();
-            for (number, step) in steps {
-                let key = key(number);
-                let new = version(&key, step != 0);
-                match model.get(&key) {
-                    None if step == 0 => continue,
-                    None => order.insert(new.clone()),
-                    Some(old) if old.is_deleted() && step == 1 => {
-                        order.remove(&key);
-                        model.remove(&key);
-                        continue;
+            #[test]
+            fn an_order_is_a_sorted_map(
+                steps in proptest::collection::vec((0u16..2_000, 0u8..4), 0..4_000),
+                ranges in proptest::collection::vec((0u16..2_000, proptest::option::of(0u16..2_000)), 8),
+            ) {
+                let mut order = Order::default();
+                let mut places: BTreeMap<Vec<u8>, Place> = BTreeMap::new();
+                let mut model: BTreeMap<Vec<u8>, Version> = BTreeMap::new();
+                for (number, step) in steps {
+                    let key = key(number);
+                    let new = version(&key, step != 0);
+                    match model.get(&key) {
+                        None if step == 0 => continue,
+                        None => order.insert(new.clone()),
+                        Some(old) if old.is_deleted() && step == 1 => {
+                            order.remove(&key);
+                            model.remove(&key);
+                            continue;
+                        }
+                        Some(old) => {
+                            let seen = places.entry(new.key().to_vec()).or_default();
+                            *seen = order.replace(old, new.clone(), *seen);
+                        }
                     }
-                    Some(old) => {
-                        let seen = places.entry(new.key().to_vec()).or_default();
-                        *seen = order.replace(old, new.clone(), *seen);
-                    }
+                    model.insert(key, new);
                 }
-                model.insert(key, new);
-            }
-            let live: usize = order.sections.iter().map(|(_, section)| section.live).sum();
-            prop_assert_eq!(live, model.values().filter(|version| is_live(version)).count());
-            for (start, end) in ranges {
-                let (start, end) = (key(start), end.map(key));
-                let is_inside = |key: &[u8]| key >= &start[..] && end.as_ref().is_none_or(|end| key < &end[..]);
-                let inside = model.iter().filter(|(key, _)| is_inside(key));
-                let found = order.range(&start, end.as_deref());
-                prop_assert!(found.eq(inside.clone().map(|(_, version)| version)));
-                let present = order.range_at(&start, end.as_deref(), Revision(1)).filter(|it| is_live(it));
-                prop_assert!(present.eq(inside.clone().map(|(_, version)| version).filter(|it| is_live(it))));
-                let backwards = order.range_backwards(&start, end.as_deref(), Revision(1)).filter(|it| is_live(it));
-                prop_assert!(backwards.eq(inside.clone().rev().map(|(_, version)| version).filter(|it| is_live(it))));
-                let (count, _) =
-                    order.count((&start, end.as_deref()), Revision(1), is_live, u64::MAX, &Meter::default());
-                let all = order.count_all(&start, end.as_deref(), &Meter::default());
-                prop_assert_eq!(all, inside.clone().count());
-                prop_assert_eq!(count, inside.filter(|(_, version)| is_live(version)).count());
+                let live: usize = order.sections.iter().map(|(_, section)| section.live).sum();
+                prop_assert_eq!(live, model.values().filter(|version| is_live(version)).count());
+                for (start, end) in ranges {
+                    let start = key(start);
+    let end = end.map(key);
+                    let is_inside = |key: &[u8]| key >= &start[..] && end.as_ref().is_none_or(|end| key < &end[..]);
+                    let inside = model.iter().filter(|(key, _)| is_inside(key));
+                    let found = order.range(&start, end.as_deref());
+                    prop_assert!(found.eq(inside.clone().map(|(_, version)| version)));
+                    let present = order.range_at(&start, end.as_deref(), Revision(1)).filter(|it| is_live(it));
+                    prop_assert!(present.eq(inside.clone().map(|(_, version)| version).filter(|it| is_live(it))));
+                    let backwards = order.range_backwards(&start, end.as_deref(), Revision(1)).filter(|it| is_live(it));
+                    prop_assert!(backwards.eq(inside.clone().rev().map(|(_, version)| version).filter(|it| is_live(it))));
+                    let (count, _) =
+                        order.count((&start, end.as_deref()), Revision(1), is_live, u64::MAX, &Meter::default());
+                    let all = order.count_all(&start, end.as_deref(), &Meter::default());
+                    prop_assert_eq!(all, inside.clone().count());
+                    prop_assert_eq!(count, inside.filter(|(_, version)| is_live(version)).count());
+                }
             }
         }
-    }
 }

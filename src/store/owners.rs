@@ -61,7 +61,8 @@ impl Owners {
 
     /// Returns the parts of a snapshot.
     pub(super) fn parts(&self) -> Vec<OwnerPart> {
-        let (mut parts, mut room) = (Vec::new(), 0);
+        let mut parts = Vec::new();
+        let mut room = 0;
         for (name, ids) in &self.by_name {
             let mut ids = ids.iter().copied();
             while ids.len() > 0 {

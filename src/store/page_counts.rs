@@ -54,7 +54,8 @@ impl Rest {
 
     /// Returns the range by which two rests of a list differ.
     pub(super) fn between<'a>(&'a self, other: &'a Rest) -> (&'a [u8], Option<&'a [u8]>) {
-        let (own, other) = (&self.reached[..], &other.reached[..]);
+        let own = &self.reached[..];
+        let other = &other.reached[..];
         (own.min(other), Some(own.max(other)))
     }
 

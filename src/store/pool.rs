@@ -88,7 +88,8 @@ pub(super) fn allocate(bytes: usize) -> (NonNull<u8>, u32) {
     if !is_pooled(bytes) {
         return (from_allocator(bytes), 0);
     }
-    let (slot_bytes, mut class) = (rounded(bytes), class_of(bytes));
+    let slot_bytes = rounded(bytes);
+    let mut class = class_of(bytes);
     let Class { slabs, with_room } = &mut *class;
     let number = with_room.first().copied().unwrap_or_else(|| {
         let bytes = slab_for(slot_bytes, allocated);
@@ -122,7 +123,9 @@ pub(super) unsafe fn free(memory: NonNull<u8>, number: u32, bytes: usize) {
         // SAFETY: the caller's condition.
         return unsafe { alloc::dealloc(memory.as_ptr(), layout(bytes)) };
     }
-    let (slot_bytes, number, mut class) = (rounded(bytes), number as usize, class_of(bytes));
+    let slot_bytes = rounded(bytes);
+    let number = number as usize;
+    let mut class = class_of(bytes);
     set_poisoned(memory, slot_bytes, true);
     let slots = &mut class.slabs[number];
     let was_full = slots.free == 0;
@@ -230,7 +233,8 @@ mod tests {
     fn each_size_has_one_class_whose_slabs_waste_little() {
         let mut last = (std::ptr::null(), 0);
         for bytes in MIN_BYTES + 1..=MAX_BYTES {
-            let (class, slot_bytes) = (std::ptr::from_ref(&*class_of(bytes)), rounded(bytes));
+            let class = std::ptr::from_ref(&*class_of(bytes));
+            let slot_bytes = rounded(bytes);
             assert_eq!(class == last.0, slot_bytes == last.1, "{bytes}");
             last = (class, slot_bytes);
             for allocated in PAGES.map(with_page) {

@@ -67,7 +67,8 @@ impl<T, S: Default> Queue<T, S> {
     pub(super) fn parts(&self, mut rest: Range<usize>) -> impl Iterator<Item = Part<'_, T, S>> {
         std::iter::from_fn(move || {
             let (number, within) = (!rest.is_empty()).then(|| self.place(rest.start))?;
-            let (position, block) = (rest.start, &self.blocks[number]);
+            let position = rest.start;
+            let block = &self.blocks[number];
             let len = rest.len().min(block.len() - within);
             rest.start += len;
 
@@ -141,29 +142,30 @@ mod tests {
     use super::*;
 
     proptest! {
-        #[test]
-        fn a_queue_has_its_elements_in_order_and_in_small_blocks(
-            steps in proptest::collection::vec((0..3 * BLOCK, 0..2 * BLOCK, 0..4 * BLOCK), 1..6),
-        ) {
-            let (mut queue, mut kept) = (Queue::<usize>::default(), 0..0);
-            for (pushes, pops, position) in steps {
-                (kept.end..kept.end + pushes).for_each(|number| queue.push_back(number));
-                kept.end += pushes;
-                for _ in 0..pops {
-                    prop_assert_eq!(queue.pop_front_if(|_| true), kept.next());
+            #[test]
+            fn a_queue_has_its_elements_in_order_and_in_small_blocks(
+                steps in proptest::collection::vec((0..3 * BLOCK, 0..2 * BLOCK, 0..4 * BLOCK), 1..6),
+            ) {
+                let mut queue = Queue::<usize>::default();
+    let mut kept = 0..0;
+                for (pushes, pops, position) in steps {
+                    (kept.end..kept.end + pushes).for_each(|number| queue.push_back(number));
+                    kept.end += pushes;
+                    for _ in 0..pops {
+                        prop_assert_eq!(queue.pop_front_if(|_| true), kept.next());
+                    }
+                    prop_assert_eq!(queue.pop_front_if(|_| false), None);
+                    prop_assert!(queue.iter_from(0).copied().eq(kept.clone()));
+                    prop_assert_eq!(queue.back().copied(), kept.clone().last());
+                    prop_assert_eq!(queue.get(position).copied(), kept.clone().nth(position));
+                    let before = queue.partition_point(|number| *number < kept.start + position);
+                    prop_assert_eq!(before, position.min(kept.len()));
+                    for Part { position, slots, block, first_slot, .. } in queue.parts(before..kept.len()) {
+                        prop_assert_eq!(block[slots.start - first_slot], kept.start + position);
+                        prop_assert!(slots.end <= BLOCK);
+                    }
+                    prop_assert!(queue.blocks.iter().all(|block| block.capacity() <= BLOCK));
                 }
-                prop_assert_eq!(queue.pop_front_if(|_| false), None);
-                prop_assert!(queue.iter_from(0).copied().eq(kept.clone()));
-                prop_assert_eq!(queue.back().copied(), kept.clone().last());
-                prop_assert_eq!(queue.get(position).copied(), kept.clone().nth(position));
-                let before = queue.partition_point(|number| *number < kept.start + position);
-                prop_assert_eq!(before, position.min(kept.len()));
-                for Part { position, slots, block, first_slot, .. } in queue.parts(before..kept.len()) {
-                    prop_assert_eq!(block[slots.start - first_slot], kept.start + position);
-                    prop_assert!(slots.end <= BLOCK);
-                }
-                prop_assert!(queue.blocks.iter().all(|block| block.capacity() <= BLOCK));
             }
         }
-    }
 }

@@ -175,7 +175,8 @@ impl Store {
             self.get_at(&request.key, *revision).inspect(|version| add(found, *version));
             return true;
         }
-        let (start, end) = (next.take(), upper_bound(&request.range_end));
+        let start = next.take();
+        let end = upper_bound(&request.range_end);
         let start = start.as_deref().unwrap_or(&request.key);
         let keys = self.order().range_put_from(start, end, *revision, put_from);
         let mut uncounted = None;

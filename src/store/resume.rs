@@ -84,7 +84,8 @@ impl Store {
         }
 
         let next = check.next.take();
-        let (first, end) = (next.as_deref().unwrap_or(&filter.key), upper_bound(&filter.range_end));
+        let first = next.as_deref().unwrap_or(&filter.key);
+        let end = upper_bound(&filter.range_end);
         let mut is_quiet = true;
         let paused = self.work.walk(
             self.order().range_changed_from(first, end, check.start),

@@ -69,7 +69,8 @@ impl Retention {
 
     /// Gives up a history with this many events, and ends all views. Returns the versions that those had.
     pub(super) fn clear(&mut self, events: usize) -> Vec<Spared> {
-        (self.history_bytes, self.released) = (0, 0);
+        self.history_bytes = 0;
+        self.released = 0;
         self.marks = VecDeque::from([(Revision(0), self.recorded_bytes)]);
         self.trimmed += events as u64;
         self.pins.clear();

@@ -202,7 +202,8 @@ impl Sorting {
 
         let mut key_bytes = 0;
         for (version, (_, number)) in versions.iter().zip(searches) {
-            let (bucket, key) = (&mut self.buckets[number], version.key());
+            let bucket = &mut self.buckets[number];
+            let key = version.key();
             let rank = u64::from_be_bytes(padded(&key[bucket.shared..])) & !DELETED;
             bucket.versions.push((rank | u64::from(version.is_deleted()), (*version).clone()));
             self.revision = self.revision.max(version.revision());

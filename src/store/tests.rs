@@ -35,7 +35,8 @@ fn delete(key: &str) -> Command {
 }
 
 fn delete_range(start: u8, end: u8) -> Command {
-    let (key, range_end) = (Bytes::from(vec![start]), Bytes::from(vec![end]));
+    let key = Bytes::from(vec![start]);
+    let range_end = Bytes::from(vec![end]);
     let delete = DeleteRangeRequest { key, range_end, prev_kv: false };
     let request = Some(Request::RequestDeleteRange(delete));
     let success = vec![RequestOp { request }];
@@ -132,8 +133,8 @@ fn a_backup_keeps_only_the_versions_that_it_has_yet_to_read_or_retains() {
             store.replay(Command::Compact(store.revision()));
         };
         overwrite(&mut store);
-        let (bytes, mut view) =
-            (store.get(b"a").unwrap().memory_bytes(), store.open_snapshot(Reader::Backup));
+        let bytes = store.get(b"a").unwrap().memory_bytes();
+        let mut view = store.open_snapshot(Reader::Backup);
         if is_retained {
             store.retain_pages(&view);
         }
@@ -208,7 +209,8 @@ fn a_transaction_may_not_visit_all_keys_again_and_again() {
         charge(store, TxnRequest { success: vec![operation; times], ..TxnRequest::default() })
     };
     let read = |count_only, revision| {
-        let (key, range_end) = ("0".into(), "9".into());
+        let key = "0".into();
+        let range_end = "9".into();
         let range =
             RangeRequest { key, range_end, count_only, revision, ..RangeRequest::default() };
         Request::RequestRange(range)
@@ -217,7 +219,8 @@ fn a_transaction_may_not_visit_all_keys_again_and_again() {
     assert_eq!(cost(&store, read(false, 0), 1_000), None);
     assert_eq!(cost(&store, read(false, 0), 20), Some(20 * (2 + 2_000)));
     let delete = |prev_kv| {
-        let (key, range_end) = ("0".into(), "9".into());
+        let key = "0".into();
+        let range_end = "9".into();
         Request::RequestDeleteRange(DeleteRangeRequest { key, range_end, prev_kv })
     };
     assert_eq!(cost(&store, delete(false), 1_000), Some(0), "a delete can pause");
@@ -287,8 +290,10 @@ fn a_response_is_the_same_in_parts_and_with_a_limit_only_the_first_keys_are_kept
         store.apply(&set(&format!("{key:02}"), &format!("{:02}", key * 37 % 100)));
     }
     let read = |store: &mut Store, limit, order: SortOrder, keys| {
-        let (key, range_end) = ("0".into(), "a".into());
-        let (sort_order, sort_target) = (order.into(), SortTarget::Value.into());
+        let key = "0".into();
+        let range_end = "a".into();
+        let sort_order = order.into();
+        let sort_target = SortTarget::Value.into();
         let request =
             RangeRequest { key, range_end, limit, sort_order, sort_target, ..Default::default() };
         let mut reading = store.read(request).expect("the present can be read");
@@ -401,7 +406,8 @@ proptest! {
     fn a_pause_changes_no_outcome_and_shows_no_part_of_a_revision(
         steps in proptest::collection::vec((any_command(), 1u64..4), 0..80),
     ) {
-        let (mut eager, mut lazy) = (upgraded(), upgraded());
+        let mut eager = upgraded();
+let mut lazy = upgraded();
         lazy.changes = Some(Changes::default());
         for (command, work) in steps {
             let mut applied = lazy.begin(command.clone(), true, lazy.work() + work);

@@ -121,8 +121,10 @@ impl Transaction {
         if let Transaction::Deciding(deciding) = self
             && deciding.advance(store, until)?
         {
-            let (revision, responds) = (deciding.revision, deciding.responds);
-            let (plan, outer) = (std::mem::take(&mut deciding.plan), Vec::new());
+            let revision = deciding.revision;
+            let responds = deciding.responds;
+            let plan = std::mem::take(&mut deciding.plan);
+            let outer = Vec::new();
             *self = Transaction::Executing(Execution {
                 revision,
                 responds,

@@ -83,16 +83,20 @@ impl Version {
         assert!(key.len() <= MAX_KEY_BYTES, "a key of {} bytes is in the store", key.len());
         assert!(revision.0 < 1 << (u64::BITS - REVISION_SHIFT), "revision {revision} is too large");
         let mut header = revision.0 << REVISION_SHIFT | key.len() as u64;
-        let (mut numbers, mut count) = ([[0; size_of::<u64>()]; 3], 0);
+        let mut numbers = [[0; size_of::<u64>()]; 3];
+        let mut count = 0;
         if value.is_none() {
             header |= DELETED;
         } else if (created, writes) != (revision, 1) {
             header |= HAS_PAST;
-            (numbers[0], numbers[1], count) = (created.0.to_le_bytes(), writes.to_le_bytes(), 2);
+            numbers[0] = created.0.to_le_bytes();
+            numbers[1] = writes.to_le_bytes();
+            count = 2;
         }
         if lease != 0 {
             header |= HAS_LEASE;
-            (numbers[count], count) = (lease.to_le_bytes(), count + 1);
+            numbers[count] = lease.to_le_bytes();
+            count = count + 1;
         }
         let parts = [numbers[..count].as_flattened(), key, value.unwrap_or_default()];
         let block = Block::new(header, &parts, |fields| checksum(header, fields));

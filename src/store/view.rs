@@ -144,8 +144,9 @@ impl Store {
             (view, self.first_saved_event()..self.revision.next())
         };
         let before = self.events.partition_point(|event| event.revision() < history.start);
-        let (revision, next_key, next_event) =
-            (view.revision, view.next.clone(), self.retention.trimmed + before as u64);
+        let revision = view.revision;
+        let next_key = view.next.clone();
+        let next_event = self.retention.trimmed + before as u64;
         self.retention.spared.insert(
             view.pin,
             Spared { revision, history, next_key, next_event, ..Spared::default() },
@@ -251,7 +252,8 @@ impl Store {
         if let Some(part) = view.supplements.pop() {
             return Some(Page { supplement: Some(part), ..page });
         }
-        let (mut own, mut none) = (self.retention.spared.remove(&view.pin), Spared::default());
+        let mut own = self.retention.spared.remove(&view.pin);
+        let mut none = Spared::default();
         let spared = own.as_mut().unwrap_or(&mut none);
         match view.next.take() {
             Some(start) => view.next = self.read_keys(pin, spared, &start, max_bytes, &mut page),
@@ -283,7 +285,8 @@ impl Store {
         page: &mut Page,
     ) -> Option<Vec<u8>> {
         let mut stored = self.prefetched(self.order().range(start, None), pin.from).peekable();
-        let (mut bytes, mut visited) = (0, 0);
+        let mut bytes = 0;
+        let mut visited = 0;
         while bytes < max_bytes.max(1) && visited < MAX_PAGE_KEYS {
             // Versions are freed oldest first, so the store has no visible version of a spared key.
             let version = match spared.take_key(stored.peek().map(|next| next.key())) {
@@ -322,8 +325,8 @@ impl Store {
 
     /// Returns whether events are left.
     fn read_history(&self, spared: &mut Spared, max_bytes: usize, page: &mut Page) -> bool {
-        let (first, end) =
-            (spared.next_event.saturating_sub(self.retention.trimmed) as usize, spared.history.end);
+        let first = spared.next_event.saturating_sub(self.retention.trimmed) as usize;
+        let end = spared.history.end;
         let stored = self.prefetched(self.events.iter_from(first), self.next_revision());
         let mut stored = stored.take_while(|event| event.revision() < end);
         let mut bytes = 0;

@@ -167,7 +167,8 @@ impl Configuration {
     #[must_use]
     pub fn has_done(&self, change: &MemberChange) -> bool {
         let seat = self.roster.seats.iter().find(|seat| seat.id == change.id);
-        let (node, is_retired) = (self.node_of(change.id), self.has_removed(NodeId(change.id)));
+        let node = self.node_of(change.id);
+        let is_retired = self.has_removed(NodeId(change.id));
         !self.is_joint()
             && match change.kind() {
                 ChangeKind::AddVoter | ChangeKind::AddLearner => {

@@ -395,7 +395,8 @@ fn address_of(url: &str) -> Option<String> {
         return Some(format!("unix://{rest}"));
     }
     let (host, port) = rest.rsplit_once(':').filter(|_| matches!(scheme, "http" | "https"))?;
-    let (host, port) = (host.to_ascii_lowercase(), port.parse::<u16>().ok()?);
+    let host = host.to_ascii_lowercase();
+    let port = port.parse::<u16>().ok()?;
     let is_name = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
     match rest.parse::<SocketAddr>() {
         Ok(addr) if !addr.ip().is_unspecified() => Some(addr.to_string()),

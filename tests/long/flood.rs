@@ -56,7 +56,8 @@ async fn no_number_of_large_transactions_causes_an_election() {
     let request = TxnRequest { compare: vec![compare], success: vec![put], failure: Vec::new() };
     let txns: Vec<_> = (0..LARGE_TXNS)
         .map(|_| {
-            let (client, request) = (Arc::clone(&client), request.clone());
+            let client = Arc::clone(&client);
+            let request = request.clone();
             tokio::spawn(async move { client.txn(request).await })
         })
         .collect();
@@ -85,7 +86,9 @@ async fn no_flood_of_a_client_causes_an_election_or_stalls_writes() {
         let log_lines = || cluster.nodes[leader].output().lines().count();
         let logged_before = log_lines();
         let flood = Flood::start(&cluster.nodes[leader].rpc_addr, connections, frame);
-        let (began, mut longest, mut writes) = (Instant::now(), Duration::ZERO, 0);
+        let began = Instant::now();
+        let mut longest = Duration::ZERO;
+        let mut writes = 0;
         while began.elapsed() < FLOOD {
             let started = Instant::now();
             client.set("key", Bytes::from_static(b"value")).await.expect("a write during a flood");
@@ -112,7 +115,8 @@ struct Flood {
 impl Flood {
     /// Repeats `frame` on each connection, or else starts and cancels lists.
     fn start(addr: &str, connections: usize, frame: Option<&'static [u8]>) -> Flood {
-        let (addr, is_over) = (addr.to_owned(), Arc::new(AtomicBool::new(false)));
+        let addr = addr.to_owned();
+        let is_over = Arc::new(AtomicBool::new(false));
         let over = Arc::clone(&is_over);
         let sender = thread::spawn(move || {
             // The servers need the machine's cores more.

@@ -31,7 +31,8 @@ async fn an_idle_cluster_has_no_election() {
 #[tokio::test]
 #[ignore = "takes half an hour and 4 GB of memory: make idle"]
 async fn a_cluster_under_steady_load_has_no_election_and_does_not_grow() {
-    let (keys, minutes) = (setting("MOKV_IDLE_KEYS", KEYS), setting("MOKV_IDLE_MINUTES", MINUTES));
+    let keys = setting("MOKV_IDLE_KEYS", KEYS);
+    let minutes = setting("MOKV_IDLE_MINUTES", MINUTES);
     assert!(minutes as usize >= GROWING_MINUTES + 2, "too short to tell a leak from the history");
     let (cluster, term) = cluster_with_keys().await;
     let mut seen = Vec::new();
@@ -42,10 +43,12 @@ async fn a_cluster_under_steady_load_has_no_election_and_does_not_grow() {
     let settled = &seen[GROWING_MINUTES..];
     let (first, second) = settled.split_at(settled.len() / 2);
     for (i, node) in cluster.nodes.iter().enumerate() {
-        let (before, after) = (least(first, i), least(second, i));
+        let before = least(first, i);
+        let after = least(second, i);
         assert!(10 * after <= 11 * before, "memory grew from {before} to {after} MiB: {seen:?}");
         // Two snapshots, one that is being written, and a log that is smaller than a snapshot.
-        let (used, snapshot) = (disk_bytes(&node.data_dir), largest_file_bytes(&node.data_dir));
+        let used = disk_bytes(&node.data_dir);
+        let snapshot = largest_file_bytes(&node.data_dir);
         assert!(used <= 4 * snapshot, "{used} bytes on disk, with snapshots of {snapshot}");
     }
 }

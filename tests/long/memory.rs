@@ -124,7 +124,8 @@ async fn read_large(client: &Client) {
         RangeRequest { key: "k".into(), range_end: "l".into(), limit, ..RangeRequest::default() };
     let mut reads = JoinSet::new();
     for _ in 0..count {
-        let (client, request) = (client.clone(), request.clone());
+        let client = client.clone();
+        let request = request.clone();
         reads.spawn(async move { client.range(request).await.expect("a read waits its turn") });
     }
     for response in reads.join_all().await {

@@ -35,7 +35,8 @@ async fn repeat(
     pause_ms: u64,
     message: impl Fn(u64) -> Vec<u8>,
 ) {
-    let (sender, mut ticks) = (connect(&addr).await, interval(Duration::from_millis(pause_ms)));
+    let sender = connect(&addr).await;
+    let mut ticks = interval(Duration::from_millis(pause_ms));
     for number in 0.. {
         ticks.tick().await;
         let call =
@@ -86,11 +87,13 @@ async fn top_names_a_lister_a_hot_writer_and_a_stalled_watcher_among_many_client
     clients.spawn(repeat(addr(1), "writer".into(), "/api.KV/Set", 10, set));
     clients.spawn(stall(addr(2)));
 
-    let (began, first) = (Instant::now(), addr(0));
+    let began = Instant::now();
+    let first = addr(0);
     let (json, table) =
         tokio::join!(cli::at(&first, "top -o json --limit 3"), cli::at(&first, "top"));
     println!("after {:?}:\n{}", began.elapsed(), table.stdout);
-    let (top, table) = (json.ok().parse::<Value>().expect("it is JSON"), table.ok());
+    let top = json.ok().parse::<Value>().expect("it is JSON");
+    let table = table.ok();
     let example = |table: &str, field: &str, text: &str| {
         let rows = top[table].as_array().expect("a table");
         let row = rows.iter().find(|row| row[field] == text || row["example"][field] == text);

@@ -59,7 +59,8 @@ fn nginx_configuration(name: &str, has_tls: bool) -> String {
         return text;
     }
 
-    let (mut lines, mut is_in_group) = (Vec::new(), false);
+    let mut lines = Vec::new();
+    let mut is_in_group = false;
     for line in text.lines() {
         let for_tls = line.trim_start().strip_prefix("#tls ");
         if for_tls.is_some() && !is_in_group {
@@ -73,7 +74,8 @@ fn nginx_configuration(name: &str, has_tls: bool) -> String {
 
 /// Starts a cluster. With TLS, also writes the proxy's certificate, and returns the authority's file.
 async fn start_cluster(size: usize, has_tls: bool) -> (Cluster, PathBuf) {
-    let (mut cluster, mut ca) = (Cluster::empty(), PathBuf::new());
+    let mut cluster = Cluster::empty();
+    let mut ca = PathBuf::new();
     if has_tls {
         let authority = Authority::new("ca").expect("an authority");
         cluster.settings = Files::new(&cluster, &authority).settings();
@@ -92,7 +94,8 @@ fn start_proxy(name: &str, addr: &str, members: &[String], cluster: &Cluster) ->
         "HAProxy" => ("haproxy", haproxy_configuration(has_tls)),
         _ => ("nginx", nginx_configuration(name, has_tls)),
     };
-    let (directory, mut command) = (cluster.directory(), Command::new(program));
+    let directory = cluster.directory();
+    let mut command = Command::new(program);
     let mut text = text
         .replace("bind :2379", &format!("bind {addr}"))
         .replace("listen 2379", &format!("listen {addr}"))
@@ -122,11 +125,13 @@ fn start_proxy(name: &str, addr: &str, members: &[String], cluster: &Cluster) ->
 async fn make_rounds(client: &Client, log: &RefCell<String>) {
     let lock = client.lock("rust-lock", LOCK_TTL).await.expect("it is free");
     let mut watch = client.watch(WatchCreateRequest::new(KEY)).await.expect("it serves");
-    let (mut seen, mut reached) = (BTreeMap::new(), 0);
+    let mut seen = BTreeMap::new();
+    let mut reached = 0;
     let rounds = async {
         for round in 0..u64::MAX {
             let write = |writer| {
-                let (client, value) = (client.clone(), format!("{round} {writer:1000}"));
+                let client = client.clone();
+                let value = format!("{round} {writer:1000}");
                 let request =
                     TxnRequest::new().when(lock.fence()).then(PutRequest::new(KEY, value.clone()));
                 async move { client.txn(request).await.map(|response| (value, response)) }
@@ -244,7 +249,8 @@ async fn test(name: &str, has_tls: bool) {
         clients.until_served("at the end").await;
     };
     tokio::select! { () = disturb => {}, () = make_rounds(&client, rust_log) => unreachable!("it has no end") }
-    let (failed, all) = (clients.failures().len(), clients.rounds().concat().len());
+    let failed = clients.failures().len();
+    let all = clients.rounds().concat().len();
     println!("{name}, TLS {has_tls}: a call failed in {failed} of {all} rounds");
 }
 

@@ -23,12 +23,14 @@ async fn full_memory_refuses_only_values_until_keys_are_deleted() {
     cluster.settings = SMALL_MEMORY.to_owned();
     let cluster = cluster.grow(3).await;
     let client = cluster.client();
-    let (mut written, mut full_since) = (0, Instant::now());
+    let mut written = 0;
+    let mut full_since = Instant::now();
     // Snapshots make room for some more values.
     while full_since.elapsed() < FULL_TIME {
         let next = fill(&client, written, "memory").await;
         if next > written {
-            (written, full_since) = (next, Instant::now());
+            written = next;
+            full_since = Instant::now();
         }
     }
     assert!(written as usize * VALUE_BYTES > 64 << 20, "{written} values fill the memory");

@@ -260,7 +260,8 @@ async fn users_and_tokens_reach_every_member_and_survive_snapshots_restarts_and_
     }
 
     cluster.kill_all();
-    let (file, node) = (cluster.directory().join("backup"), &cluster.nodes[0]);
+    let file = cluster.directory().join("backup");
+    let node = &cluster.nodes[0];
     let snapshot = |verb, flag, path| {
         let mut command = std::process::Command::new(&cluster.binary);
         let output = command.args(["snapshot", verb]).arg(&file).arg(flag).arg(path).output();
@@ -359,7 +360,8 @@ fn post_with_certificate(addr: &str, authority: &str, (cert, key): &(String, Str
     let tls = rustls::ClientConnection::new(Arc::new(config), name).expect("valid");
     let socket = std::net::TcpStream::connect(addr).expect("the port is open");
     socket.set_read_timeout(Some(READY_LIMIT)).expect("the time is not zero");
-    let (mut stream, mut answer) = (rustls::StreamOwned::new(tls, socket), Vec::new());
+    let mut stream = rustls::StreamOwned::new(tls, socket);
+    let mut answer = Vec::new();
     stream.write_all(post_text("auth/user/list", "", "{}").as_bytes()).expect("the server reads");
     // The server may close without notice.
     let _ = stream.read_to_end(&mut answer);

@@ -24,7 +24,8 @@ async fn a_backup_under_load_holds_one_revision_and_is_restored_elsewhere() {
     let client = cluster.client();
     write_all(&client, KEYS).await;
     let follower = (cluster.leader().await + 1) % 3;
-    let (file, endpoint) = (backup_of(&cluster), cluster.nodes[follower].rpc_addr.clone());
+    let file = backup_of(&cluster);
+    let endpoint = cluster.nodes[follower].rpc_addr.clone();
     let file = file.to_str().expect("the path is text");
     let latest = async || {
         let response = client.range(RangeRequest { key: "any".into(), ..RangeRequest::default() });
@@ -62,7 +63,8 @@ async fn a_backup_has_all_acknowledged_writes_unless_a_stale_one_is_asked_for() 
     let addrs = Vec::from_iter(cluster.nodes.iter().map(|node| node.rpc_addr.clone()));
     cut_off_last(&mut cluster).await;
     client_of(&cluster, 0).set("k", "v").await.expect("the majority serves");
-    let (older, file) = (cluster.directory().join("0.mokv"), backup_of(&cluster));
+    let older = cluster.directory().join("0.mokv");
+    let file = backup_of(&cluster);
     let save = async |order: &[usize], file: &Path, flags: &str| {
         let endpoints = Vec::from_iter(order.iter().map(|at| addrs[*at].as_str())).join(",");
         at(&endpoints, &format!("snapshot save {} --keep 1{flags}", file.display())).await
@@ -117,8 +119,8 @@ async fn cut_off_last(cluster: &mut Cluster) {
 #[tokio::test]
 async fn a_bump_keeps_present_keys_and_leases_and_ends_all_history() {
     let mut cluster = Cluster::start(3).await;
-    let (client, addr) =
-        (cluster.client(), &cluster.nodes[cluster.leader().await].rpc_addr.clone());
+    let client = cluster.client();
+    let addr = &cluster.nodes[cluster.leader().await].rpc_addr.clone();
     let lease = client.grant(Duration::from_mins(10)).await.expect("the cluster serves").id;
     for key in ["deleted", "overwritten", "again", "leased"] {
         client.set_with_lease(key, "old", lease).await.expect("the cluster serves");
@@ -128,7 +130,8 @@ async fn a_bump_keeps_present_keys_and_leases_and_ends_all_history() {
     {
         at(addr, line).await.ok();
     }
-    let (expected, file) = (all(&client, 0).await, &backup_of(&cluster).display().to_string());
+    let expected = all(&client, 0).await;
+    let file = &backup_of(&cluster).display().to_string();
     assert!(run(&["snapshot", "save", file, "--endpoints", addr]).await.starts_with("revision 9,"));
     let watch = client.watch(WatchCreateRequest { key: "again".into(), ..Default::default() });
     let mut watch = watch.await.expect("the cluster serves");
@@ -171,8 +174,8 @@ async fn a_bump_keeps_present_keys_and_leases_and_ends_all_history() {
 #[tokio::test]
 async fn repeated_restores_and_forces_use_no_revision_twice() {
     let mut cluster = Cluster::start(1).await;
-    let (file, addr) =
-        (backup_of(&cluster).display().to_string(), cluster.nodes[0].rpc_addr.clone());
+    let file = backup_of(&cluster).display().to_string();
+    let addr = cluster.nodes[0].rpc_addr.clone();
     let mut revisions = vec![cluster.client().set("k", "saved").await.expect("it serves")];
     run(&["snapshot", "save", &file, "--endpoints", &addr]).await;
 
@@ -197,8 +200,8 @@ async fn repeated_restores_and_forces_use_no_revision_twice() {
 #[tokio::test]
 async fn a_watch_starts_at_the_revision_of_a_list_after_a_restore_and_a_force() {
     let mut cluster = Cluster::start(1).await;
-    let (file, addr) =
-        (backup_of(&cluster).display().to_string(), cluster.nodes[0].rpc_addr.clone());
+    let file = backup_of(&cluster).display().to_string();
+    let addr = cluster.nodes[0].rpc_addr.clone();
     cluster.client().set("k", "saved").await.expect("it serves");
     run(&["snapshot", "save", &file, "--endpoints", &addr]).await;
 

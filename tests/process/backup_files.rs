@@ -92,7 +92,8 @@ async fn a_cluster_that_comes_back_empty_replaces_and_rotates_no_good_file() {
     schedule.run("set app/k v").await.ok();
     schedule.run("export keys").await.ok();
     schedule.cluster.kill_all();
-    let (names, latest) = (schedule.names(), schedule.read("latest"));
+    let names = schedule.names();
+    let latest = schedule.read("latest");
     for line in ["snapshot save latest --keep 1", "export keys --prefix none"] {
         schedule.run(&format!("{line} --timeout 50ms")).await.says(4, "");
     }
@@ -219,7 +220,8 @@ async fn backups_of_clusters_with_half_as_many_keys_leave_one_previous_file() {
 #[tokio::test]
 async fn a_backup_in_the_format_of_etcd_and_one_under_the_name_of_an_export_are_kept() {
     let schedule = Schedule::start().await;
-    let (backup, long) = (fixture("users-3.7.db"), "x".repeat(255));
+    let backup = fixture("users-3.7.db");
+    let long = "x".repeat(255);
     for line in ["snapshot save a", "export b", &format!("snapshot save {long}")] {
         schedule.write(line.rsplit(' ').next().unwrap(), &backup);
         schedule.run(line).await.says(0, "warning: renamed the old");
@@ -231,7 +233,8 @@ async fn a_backup_in_the_format_of_etcd_and_one_under_the_name_of_an_export_are_
 #[tokio::test]
 async fn a_snapshot_of_etcd_is_continued_only_by_one_with_its_last_change() {
     // Both stores pass the revision of the first snapshot. Their snapshots name no cluster.
-    let (site, other) = (Site::found("a", "").await, Site::found("a", "").await);
+    let site = Site::found("a", "").await;
+    let other = Site::found("a", "").await;
     let mut files = Vec::new();
     for (site, key) in [(&site, "setting"), (&site, "setting"), (&other, "lock"), (&other, "lock")]
     {

@@ -84,7 +84,8 @@ async fn scrapers_that_do_not_read_are_bounded_and_delay_no_other() {
     let cluster = Cluster::start(1).await;
     let node = &cluster.nodes[0];
     let count = |what| fs::read_dir(format!("/proc/{}/{what}", node.id())).unwrap().count();
-    let (threads, files) = (count("task"), count("fd"));
+    let threads = count("task");
+    let files = count("fd");
     let mut open = Vec::new();
     for _ in 0..SCRAPERS {
         let mut socket = TcpStream::connect(&node.metrics_addr).await.expect("the port is open");

@@ -29,7 +29,8 @@ async fn an_unknown_flag_is_named() {
 #[tokio::test]
 async fn a_former_member_with_the_flags_of_etcd_names_them_and_starts_afresh_once_emptied() {
     let dir = tempfile::tempdir().expect("a directory");
-    let (data, log) = (dir.path().join("data"), dir.path().join("log"));
+    let data = dir.path().join("data");
+    let log = dir.path().join("log");
     // Release 0.2.0 left only the quarantine.
     fs::create_dir_all(data.join("left-00000000000000a7")).expect("a quarantine");
     let [client, peer] = free_ports(2)[..] else { panic!("two ports") };
@@ -104,7 +105,8 @@ async fn a_second_server_on_the_same_data_directory_is_refused_and_the_first_ser
     let second = cluster.add_node();
     let path = &cluster.nodes[second].config;
     let config = fs::read_to_string(path).expect("it was written");
-    let (own, other) = (&cluster.nodes[second].data_dir, &cluster.nodes[0].data_dir);
+    let own = &cluster.nodes[second].data_dir;
+    let other = &cluster.nodes[0].data_dir;
     let config = config.replace(&*own.to_string_lossy(), &other.to_string_lossy());
     fs::write(path, config).expect("it can be written");
     let error = start_refused(&cluster, second, None).await;

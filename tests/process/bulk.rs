@@ -139,7 +139,9 @@ async fn an_import_writes_exactly_the_large_values_that_differ_anywhere() {
     let cluster = Cluster::start(1).await;
     let client = cluster.client();
     let new = "m".repeat(2000);
-    let (lower, higher, longer) = (format!("a{new}"), format!("z{new}"), format!("{new}m"));
+    let lower = format!("a{new}");
+    let higher = format!("z{new}");
+    let longer = format!("{new}m");
     let olds: [&str; 6] = [&new, &lower, &higher, &longer, &new[..64], &new];
     for (number, old) in olds.into_iter().enumerate() {
         client.set(format!("k{number}"), old.to_owned()).await.unwrap();

@@ -185,7 +185,8 @@ async fn a_certificate_that_expires_soon_and_lacks_its_host_serves_and_is_report
     let mut cluster = Cluster::empty();
     secure(&mut cluster).await;
     let mut cluster = cluster.grow(1).await;
-    let (dir, node) = (&cluster.directory().to_owned(), &cluster.nodes[0]);
+    let dir = &cluster.directory().to_owned();
+    let node = &cluster.nodes[0];
     let status =
         format!("status {AS_APP} --tls-server-name peer.mokv --endpoints {}", node.rpc_addr);
     assert!(!within(dir, &status).await.stderr.contains("warning"));

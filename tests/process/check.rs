@@ -40,7 +40,8 @@ async fn a_member_that_does_not_serve_is_named_though_the_others_do() {
 #[tokio::test]
 async fn a_value_is_overwritten_only_if_an_earlier_check_left_it() {
     let cluster = Cluster::start(1).await;
-    let (client, addr) = (cluster.client(), &cluster.nodes[0].rpc_addr);
+    let client = cluster.client();
+    let addr = &cluster.nodes[0].rpc_addr;
     client.set("k", "written through the night").await.expect("the server serves");
     at(addr, "check k").await.says(1, "did not write");
     assert_eq!(client.get("k").await.expect("it stays").value, "written through the night");

@@ -80,7 +80,8 @@ async fn built_requests_mean_what_their_methods_say() -> Outcome {
         (Compare::absent("a/"), true),
         (Compare::absent(Keys::all()), false),
     ] {
-        let (one, other) = (RangeRequest::new("a/1"), RangeRequest::new("b"));
+        let one = RangeRequest::new("a/1");
+        let other = RangeRequest::new("b");
         let request = TxnRequest::new().when(comparison.clone()).then(one).otherwise(other);
         let read = text(client.txn(request).await?.pairs());
         assert_eq!(read, if expected { "a/1=z" } else { "b=y" }, "{comparison:?}");
@@ -161,7 +162,8 @@ async fn pages_have_one_revision_and_a_history_ends_at_the_present() -> Outcome 
         (since().puts_only(), &seen[..1]),
         (since().deletes_only(), &seen[1..]),
     ] {
-        let (mut history, mut found) = (client.history(request).await?, Vec::new());
+        let mut history = client.history(request).await?;
+        let mut found = Vec::new();
         while let Some(events) = timeout(READY_LIMIT, history.next()).await?? {
             found.extend(events);
         }
@@ -210,10 +212,8 @@ async fn a_cache_lists_again_after_a_compaction_and_reports_an_outage() -> Outco
     client.set("c/gone", "1").await?;
     // This runtime runs only when the test drives it, so its cache misses the compaction.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let (addr, options) = (
-        cluster.nodes[0].rpc_addr.clone(),
-        Options { timeout: Duration::from_secs(1), ..Options::default() },
-    );
+    let addr = cluster.nodes[0].rpc_addr.clone();
+    let options = Options { timeout: Duration::from_secs(1), ..Options::default() };
     let open = async move { Client::connect([addr], options).await?.cache("c/").await };
     let start = move || (runtime.block_on(open), runtime);
     let (cache, runtime) = tokio::task::spawn_blocking(start).await?;
@@ -266,7 +266,8 @@ async fn a_lock_that_is_not_taken_leaves_the_queue_at_once() -> Outcome {
     until_queued(1).await;
     // The call is dropped at each of its steps.
     for polls in 1..12 {
-        let (mut lock, mut left) = (Box::pin(client.lock("l", HOUR)), polls);
+        let mut lock = Box::pin(client.lock("l", HOUR));
+        let mut left = polls;
         let some_steps = std::future::poll_fn(|cx| {
             assert!(lock.as_mut().poll(cx).is_pending());
             left -= 1;
@@ -340,8 +341,8 @@ async fn a_history_without_a_start_has_all_kept_changes() -> Outcome {
         if first > 0 {
             client.compact(puts[first]).await?;
         }
-        let (mut history, mut found) =
-            (client.history(WatchCreateRequest::new("k")).await?, Vec::new());
+        let mut history = client.history(WatchCreateRequest::new("k")).await?;
+        let mut found = Vec::new();
         while let Some(events) = timeout(READY_LIMIT, history.next()).await?? {
             found.extend(events.iter().map(Event::revision));
         }
@@ -362,7 +363,8 @@ async fn pages_grow_for_small_values_and_shrink_again_for_large_ones() -> Outcom
     for number in 0..17 {
         client.set(format!("b/{number}"), vec![0; 1 << 20]).await?;
     }
-    let (mut pages, mut sizes) = (client.pages(RangeRequest::new(Keys::all())), Vec::new());
+    let mut pages = client.pages(RangeRequest::new(Keys::all()));
+    let mut sizes = Vec::new();
     while let Some(page) = pages.next().await? {
         sizes.push(page.len());
     }
@@ -394,7 +396,8 @@ async fn watches_and_caches_notice_a_return_to_a_copy_of_the_directory() -> Outc
     copy(&mut cluster, "", "ahead").await;
     let client = copy(&mut cluster, "behind", "").await;
     for name in ["behind", "ahead"] {
-        let (mut watch, early) = (client.watch_prefix("k").await?, client.cache("k").await?);
+        let mut watch = client.watch_prefix("k").await?;
+        let early = client.cache("k").await?;
         cluster.client().set("k", "undone").await?;
         timeout(READY_LIMIT, watch.next()).await??;
         until_cached(&early, "k=undone").await;

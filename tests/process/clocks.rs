@@ -33,7 +33,8 @@ async fn the_log_the_status_and_a_metric_show_clock_skew() {
         .status();
     assert!(built.expect("there is a C compiler").success());
     cluster.add_node();
-    let (late, mut command) = (&cluster.nodes[1], Command::new(mokv()));
+    let late = &cluster.nodes[1];
+    let mut command = Command::new(mokv());
     command.arg(format!("--config-file={}", late.config.display())).env("LD_PRELOAD", library);
     let _process = Process::spawn(&mut command, &late.log).expect("mokv can be started");
 

@@ -12,7 +12,8 @@ use mokv_test_support::site::Site;
 async fn a_failed_export_or_backup_changes_no_file() {
     let mut cluster = Cluster::start(1).await;
     cluster.client().set("k", "v").await.expect("the server serves");
-    let (dir, addr) = (cluster.directory().join("out"), cluster.nodes[0].rpc_addr.clone());
+    let dir = cluster.directory().join("out");
+    let addr = cluster.nodes[0].rpc_addr.clone();
     fs::create_dir(&dir).expect("writable");
     for (link, target) in [("link", "file"), ("output", "/proc/self/fd/1")] {
         std::os::unix::fs::symlink(target, dir.join(link)).expect("writable");
@@ -88,7 +89,8 @@ async fn an_export_of_a_revision_fills_only_the_gaps_with_if_absent() {
     let first = import("--if-absent", &(0..600).map(line).collect::<String>()).await;
     first.says(0, "skipped 300 keys");
     assert_eq!(first.stdout, "300\n");
-    let (client, before) = (cluster.client(), on_first_member(&cluster, "list").await.1);
+    let client = cluster.client();
+    let before = on_first_member(&cluster, "list").await.1;
     assert!(before.ends_with("299\t598\n"), "the first line of a key counts");
     let revision = client.delete("missing").await.expect("the server serves").revision;
     client.delete_all().await.expect("the server serves");
@@ -113,7 +115,8 @@ async fn an_import_reads_an_export_of_consul_and_says_what_it_drops() {
 #[tokio::test]
 async fn an_import_takes_the_values_that_the_server_takes() {
     let cluster = Cluster::start(1).await;
-    let (addr, client) = (&cluster.nodes[0].rpc_addr, cluster.client());
+    let addr = &cluster.nodes[0].rpc_addr;
+    let client = cluster.client();
     let import = async |line: &str, input: &str| {
         cli::run(&mut command(&format!("{line} --endpoints {addr}")), input.as_bytes()).await
     };

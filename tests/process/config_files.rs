@@ -48,7 +48,8 @@ async fn a_bootstrapping_member_whose_seeds_know_a_cluster_joins_it() {
     fs::write(&path, config).expect("it can be written");
     cluster.start_node(second);
     cluster.wait_for_voters(&[0, 1]).await;
-    let (first, second) = (cluster.status(0).await, cluster.status(second).await);
+    let first = cluster.status(0).await;
+    let second = cluster.status(second).await;
     assert_eq!(first.expect("it answers").cluster_id, second.expect("it answers").cluster_id);
 }
 

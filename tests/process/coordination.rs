@@ -24,7 +24,9 @@ async fn a_watch_has_each_change_once_when_its_member_is_killed_or_frozen() {
     let mut cluster = Cluster::start(3).await;
     cluster.options.discover = false;
     for (prefix, signal) in [("killed", Signal::KILL), ("frozen", Signal::STOP)] {
-        let (leader, mut client, mut failed) = (cluster.leader().await, cluster.client(), None);
+        let leader = cluster.leader().await;
+        let mut client = cluster.client();
+        let mut failed = None;
         let mut watch = Running::start(
             &cluster,
             leader,
@@ -165,7 +167,8 @@ async fn a_lock_ends_the_daemon_of_a_job_that_a_closed_pipe_has_killed() {
 #[tokio::test]
 async fn the_key_of_a_lock_names_its_holder_and_an_empty_command_takes_no_lock() {
     let cluster = Cluster::start(1).await;
-    let (addr, client) = (&cluster.nodes[0].rpc_addr, cluster.client());
+    let addr = &cluster.nodes[0].rpc_addr;
+    let client = cluster.client();
     for start in ["lock l", "elect l v"] {
         let refused = cli::run(&mut command(&format!("{start} --endpoints {addr} --")), b"").await;
         refused.says(2, &format!("`mokv {start} --endpoints={addr}`"));
@@ -208,7 +211,8 @@ async fn an_observer_sees_the_candidates_lead_in_their_order() {
 #[tokio::test]
 async fn a_candidate_gives_up_after_its_wait_and_names_the_key_ahead() {
     let cluster = Cluster::start(1).await;
-    let (addr, client) = (&cluster.nodes[0].rpc_addr, cluster.client());
+    let addr = &cluster.nodes[0].rpc_addr;
+    let client = cluster.client();
     assert_eq!(Running::start(&cluster, 0, "lock l --wait 0", "exit 7").code().await, Some(7));
     let holder = client.lock("l", Duration::from_mins(1)).await.expect("it is free");
     for line in ["lock l --wait 0", "elect l v --wait 50ms"] {
@@ -238,7 +242,8 @@ async fn a_candidate_gives_up_after_its_wait_and_names_the_key_ahead() {
 #[tokio::test]
 async fn a_watch_runs_its_command_for_each_change_until_that_fails() {
     let cluster = Cluster::start(1).await;
-    let (addr, client) = (&cluster.nodes[0].rpc_addr, cluster.client());
+    let addr = &cluster.nodes[0].rpc_addr;
+    let client = cluster.client();
     for (key, value) in [(&b"-$(k)"[..], &b"a\0b"[..]), (b"\0", b""), (b"\xff", b"$HOME")] {
         client.send_put(PutRequest::new(key, value)).await.expect("the server serves");
     }
@@ -286,7 +291,8 @@ async fn a_watch_runs_its_command_for_each_change_until_that_fails() {
 #[tokio::test]
 async fn an_initial_watch_begins_with_the_present_values_or_their_absence() {
     let cluster = Cluster::start(1).await;
-    let (addr, client) = (&cluster.nodes[0].rpc_addr, cluster.client());
+    let addr = &cluster.nodes[0].rpc_addr;
+    let client = cluster.client();
     for key in ["app/b", "app/a", "other"] {
         client.set(key, "v").await.expect("the server serves");
     }

@@ -92,7 +92,8 @@ async fn a_copy_without_seeds_gives_only_its_own_address_until_seeds_confirm_its
     assert!(!real.concat().contains(&own), "{real:?}");
 
     cluster.kill(copy);
-    let (path, seed) = (&cluster.nodes[copy].config, &cluster.nodes[0].gossip_addr);
+    let path = &cluster.nodes[copy].config;
+    let seed = &cluster.nodes[0].gossip_addr;
     let config = fs::read_to_string(path).expect("it was written");
     fs::write(path, format!("{config}start-join-addrs: [{seed}]\n")).expect("it can be written");
     cluster.start_node(copy);

@@ -53,7 +53,8 @@ async fn a_follower_that_is_killed_while_it_catches_up_gets_the_log_from_the_dis
     let follower = (cluster.leader().await + 1) % 3;
     cluster.kill(follower);
     // This is more than stays in memory, and less than is due for a snapshot.
-    let (client, value) = (cluster.client(), |number: u8| vec![number; 128 << 10]);
+    let client = cluster.client();
+    let value = |number: u8| vec![number; 128 << 10];
     for number in 0..160 {
         client.set(number.to_string(), value(number)).await.expect("a majority takes a write");
     }

@@ -35,7 +35,8 @@ async fn start_in(mut cluster: Cluster, size: usize) -> Cluster {
     cluster.settings += "bcrypt-cost: 4\n";
     let cluster = cluster.patient().grow(size).await;
     for (name, password) in [("root", ROOT_PASSWORD), ("ann", ANN_PASSWORD)] {
-        let (name, password) = (|| name.to_owned(), password.to_owned());
+        let name = || name.to_owned();
+        let password = password.to_owned();
         let user = pb::AuthUserAddRequest { name: name(), password, ..Default::default() };
         manage(&cluster, "UserAdd", user).await;
         manage(&cluster, "RoleAdd", pb::AuthRoleAddRequest { name: name() }).await;
@@ -57,7 +58,8 @@ async fn manage(cluster: &Cluster, method: &str, request: impl Message) {
     // There is no token while access control is off.
     let login = (login.status == Some(0)).then(|| wire::decode::<pb::AuthenticateResponse>(&login));
     let headers: Vec<_> = login.iter().map(|it| ("token", it.token.as_str())).collect();
-    let (path, body) = (format!("/etcdserverpb.Auth/{method}"), request.encode_to_vec());
+    let path = format!("/etcdserverpb.Auth/{method}");
+    let body = request.encode_to_vec();
     let call = Call { path: &path, headers: &headers, body: grpc::framed(&body) };
     let answer = grpc::call(addr, &call).await.expect("it runs");
     assert_eq!(answer.status, Some(0), "{method}: {}", answer.message);
@@ -69,7 +71,8 @@ async fn enable(cluster: &Cluster) {
 
 /// Sets a password, which ends the user's tokens even if it is the same.
 async fn set_password(cluster: &Cluster, name: &str, password: &str) {
-    let (name, password) = (name.to_owned(), password.to_owned());
+    let name = name.to_owned();
+    let password = password.to_owned();
     let change = pb::AuthUserChangePasswordRequest { name, password, ..Default::default() };
     manage(cluster, "UserChangePassword", change).await;
 }
@@ -132,8 +135,11 @@ async fn doctor_and_the_start_name_a_missing_jwt_key_and_an_unknown_option() {
 
 /// Checks each kind of call after `change`. Each has its own client, so each has to log in.
 async fn goes_on_after(cluster: &Cluster, change: impl Future<Output = ()>) {
-    let (ann, ttl) = (|| client_of(cluster, "ann", ANN_PASSWORD), Duration::from_mins(10));
-    let (writer, renewer, root) = (ann(), ann(), client_of(cluster, "root", ROOT_PASSWORD));
+    let ann = || client_of(cluster, "ann", ANN_PASSWORD);
+    let ttl = Duration::from_mins(10);
+    let writer = ann();
+    let renewer = ann();
+    let root = client_of(cluster, "root", ROOT_PASSWORD);
     writer.delete("ann/k").await.expect("ann may");
     root.log_in().await.expect("the password is right");
     let lease = renewer.grant(ttl).await.expect("any user may");
@@ -198,7 +204,8 @@ async fn the_gateway_takes_a_password_and_only_its_own_paths_name_what_is_denied
 async fn a_client_reports_a_wrong_password_and_a_missing_right() {
     let cluster = start(1).await;
     enable(&cluster).await;
-    let (nobody, ann) = (cluster.client(), client_of(&cluster, "ann", ANN_PASSWORD));
+    let nobody = cluster.client();
+    let ann = client_of(&cluster, "ann", ANN_PASSWORD);
     assert!(nobody.set("ann/k", "v").await.expect_err("no user").is_unauthenticated());
     let wrong = client_of(&cluster, "ann", "wrong").log_in().await;
     assert!(wrong.expect_err("it is wrong").is_unauthenticated());
@@ -206,7 +213,9 @@ async fn a_client_reports_a_wrong_password_and_a_missing_right() {
     assert!(ann.watch(watch_of("other")).await.expect_err("no right").is_permission_denied());
 
     let mut watch = ann.watch(watch_of("ann/k")).await.expect("ann may");
-    let (role, key, range_end) = ("ann".to_owned(), "ann/".into(), "ann0".into());
+    let role = "ann".to_owned();
+    let key = "ann/".into();
+    let range_end = "ann0".into();
     let revoke = pb::AuthRoleRevokePermissionRequest { role, key, range_end };
     manage(&cluster, "RoleRevokePermission", revoke).await;
     let end = timeout(READY_LIMIT, watch.next()).await.expect("the watch ends");
@@ -222,12 +231,13 @@ async fn a_client_reports_a_wrong_password_and_a_missing_right() {
 #[tokio::test]
 async fn every_command_takes_a_user_and_tells_a_wrong_password_from_a_missing_right() {
     let cluster = start(1).await;
-    let (addr, backup) = (&cluster.nodes[0].rpc_addr, cluster.directory().join("backup"));
+    let addr = &cluster.nodes[0].rpc_addr;
+    let backup = cluster.directory().join("backup");
     let run = async |line: &str, user: &str| at(addr, &format!("{user}--timeout=30s {line}")).await;
     run("set k v", "--user=nobody:ignored ").await.ok();
     enable(&cluster).await;
-    let (root, ann) =
-        (format!("--user=root:{ROOT_PASSWORD} "), format!("--user=ann:{ANN_PASSWORD} "));
+    let root = format!("--user=root:{ROOT_PASSWORD} ");
+    let ann = format!("--user=ann:{ANN_PASSWORD} ");
     let save = format!("snapshot save {}", backup.display());
     let of_root =
         ["set k v", "get k", "get k --stale", "list", "export", "check", "delete k", &save];
@@ -258,7 +268,8 @@ async fn every_command_takes_a_user_and_tells_a_wrong_password_from_a_missing_ri
 async fn a_command_for_one_key_needs_no_permission_for_another() {
     use permission::Type::{Read, Readwrite, Write};
     let cluster = start(1).await;
-    let (client, ttl) = (cluster.client(), Duration::from_mins(10));
+    let client = cluster.client();
+    let ttl = Duration::from_mins(10);
     let lease = client.grant(ttl).await.expect("the server serves").id;
     for (key, kind) in [("own", Readwrite), ("read", Read), ("write", Write)] {
         client.set_with_lease(key, "1", lease).await.expect("the server serves");
@@ -312,7 +323,8 @@ async fn a_password_comes_from_a_flag_a_variable_or_a_file() {
     enable(&cluster).await;
     let file = cluster.directory().join("password");
     fs::write(&file, format!("\u{feff}{ANN_PASSWORD}\r\n")).expect("the directory is writable");
-    let (file, both) = (file.display().to_string(), format!("ann:{ANN_PASSWORD}"));
+    let file = file.display().to_string();
+    let both = format!("ann:{ANN_PASSWORD}");
     for (flags, variables) in [
         (format!("--user ann --password {ANN_PASSWORD} "), &[][..]),
         (format!("--user ann --password-file {file} "), &[("MOKV_PASSWORD", "wrong")]),
@@ -336,7 +348,8 @@ async fn a_password_comes_from_a_flag_a_variable_or_a_file() {
 async fn a_password_in_a_name_or_an_endpoint_reaches_no_log_and_no_message() {
     let cluster = start(1).await;
     enable(&cluster).await;
-    let (addr, both) = (&cluster.nodes[0].rpc_addr, format!("ann:{ANN_PASSWORD}"));
+    let addr = &cluster.nodes[0].rpc_addr;
+    let both = format!("ann:{ANN_PASSWORD}");
     let url = format!("http://{both}@{addr}");
     fs::write(cluster.directory().join("password"), ROOT_PASSWORD).expect("it is writable");
     let inherited =

@@ -54,7 +54,8 @@ async fn a_member_in_the_temporary_directory_is_named_and_serves_after_its_move(
     let mut cluster = Cluster::start(1).await;
     cluster.client().set("key", "value").await.expect("it serves");
     cluster.stop(0, Signal::TERM).await;
-    let (lasting, temporary) = (&cluster.nodes[0].data_dir, cluster.directory().join("mokv"));
+    let lasting = &cluster.nodes[0].data_dir;
+    let temporary = cluster.directory().join("mokv");
     fs::rename(lasting, &temporary).expect("it can be moved");
 
     assert_advice(cluster.directory(), "move its directory to a lasting place").await;

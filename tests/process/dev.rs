@@ -95,7 +95,8 @@ async fn nothing_outlives_the_command_or_a_signal() {
 #[tokio::test]
 async fn the_limits_of_a_server_apply_and_its_directory_and_addresses_do_not() {
     let turn = Cluster::empty();
-    let (dir, production) = (turn.directory(), turn.directory().join("production"));
+    let dir = turn.directory();
+    let production = turn.directory().join("production");
     let puts = String::from_iter((0..200).map(|number| format!("\nput {number} v")));
 
     let mut command = dev(dir, "", "$0 txn");

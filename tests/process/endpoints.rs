@@ -33,7 +33,8 @@ async fn every_command_works_through_a_follower_if_the_advertised_addresses_lead
     let near = cluster.nodes[0].rpc_addr.clone();
     for _ in 0..3 {
         let number = cluster.add_node();
-        let (seed, is_first) = (&cluster.nodes[1].gossip_addr, number == 1);
+        let seed = &cluster.nodes[1].gossip_addr;
+        let is_first = number == 1;
         let lines = format!(
             "advertise-rpc-addr: {near}\nstart-join-addrs: {seed}\nbootstrap: {is_first}\n"
         );
@@ -75,7 +76,8 @@ async fn a_client_stops_using_an_address_that_another_cluster_has_taken() {
     client.set("k", "ours").await.expect("the cluster serves");
     let seeded = cluster.client();
     seeded.servers().await.expect("the cluster serves");
-    let (follower, stranger) = ((leader + 1) % 3, cluster.add_node());
+    let follower = (leader + 1) % 3;
+    let stranger = cluster.add_node();
     let addr = cluster.nodes[follower].rpc_addr.clone();
     let port = |addr: &str| format!("rpc-port: {}", addr.rsplit(':').next().expect("a port"));
     let node = &cluster.nodes[stranger];

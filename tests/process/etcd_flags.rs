@@ -54,7 +54,8 @@ async fn a_member_like_that_of_kubeadm_serves_each_url_as_its_flags_say() {
     }
     // Neither the port for metrics nor a client without a certificate gets at the data.
     for request in ["POST /v3/kv/range", "GET /ui"] {
-        let (mut socket, mut answer) = (TcpStream::connect(&metrics).expect("open"), String::new());
+        let mut socket = TcpStream::connect(&metrics).expect("open");
+        let mut answer = String::new();
         write!(socket, "{request} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n")
             .expect("it reads");
         socket.read_to_string(&mut answer).expect("it answers");
@@ -81,7 +82,8 @@ async fn a_member_like_that_of_kubeadm_serves_each_url_as_its_flags_say() {
 async fn a_static_cluster_with_peer_tls_forms_grows_survives_a_member_and_heals_it() {
     let machine = Machine::new();
     machine.sign("peer", "localhost");
-    let (clients, peers) = (free_ports(4), free_ports(4));
+    let clients = free_ports(4);
+    let peers = free_ports(4);
     let start = |number: usize, size: usize, state: &str| {
         let members = (0..size).map(|it| format!("m{it}=https://localhost:{}", peers[it]));
         let flags = format!(
@@ -117,8 +119,10 @@ async fn a_static_cluster_with_peer_tls_forms_grows_survives_a_member_and_heals_
 
 #[tokio::test]
 async fn a_member_keeps_its_peer_url_without_the_initial_flags_and_through_a_force() {
-    let (mut site, port) = (Site::new(), free_ports(1)[0]);
-    let (clients, url) = (site.addr('a'), format!("http://127.0.0.2:{port}"));
+    let mut site = Site::new();
+    let port = free_ports(1)[0];
+    let clients = site.addr('a');
+    let url = format!("http://127.0.0.2:{port}");
     let listen = format!(
         "--listen-client-urls http://{clients} --listen-peer-urls http://127.0.0.1:{port},{url}"
     );

@@ -177,7 +177,8 @@ async fn the_series_of_monitors_count_as_those_of_etcd() {
     http_get(&site.addr('a'), "/health").await;
 
     let id = |name| site.member('a', name)["ID"].as_str().and_then(|id| id.parse::<u64>().ok());
-    let (local, remote) = (id('a').expect("it is listed"), id('b').expect("it is listed"));
+    let local = id('a').expect("it is listed");
+    let remote = id('b').expect("it is listed");
     let put = r#"{grpc_method="Put",grpc_service="etcdserverpb.KV",grpc_type="unary"}"#;
     let watch =
         r#"{grpc_method="Watch",grpc_service="etcdserverpb.Watch",grpc_type="bidi_stream"}"#;

@@ -79,7 +79,8 @@ async fn a_key_keeps_its_time_to_live_through_incr_and_edit() {
 #[tokio::test]
 async fn an_edit_that_fails_writes_nothing_and_keeps_the_text() {
     let cluster = Cluster::start(1).await;
-    let (client, edit) = (cluster.client(), async |script: &str| edit(&cluster, "k", script).await);
+    let client = cluster.client();
+    let edit = async |script: &str| edit(&cluster, "k", script).await;
     edit("kill -INT $PPID; echo old >$0.new; mv $0.new $0").await.ok();
     edit("echo >>$0").await.says(0, "unchanged");
     edit("exit 3").await.says(1, "code 3");

@@ -77,16 +77,19 @@ async fn every_client_gets_each_event_and_each_value_under_access_control() {
             Client::new([addr.clone()], Options::default()).expect("the address is well formed");
         client.with_credentials(Credentials::new("alice", PASSWORD))
     };
-    let (clients, mut watches) = (Vec::from_iter((0..CLIENTS).map(connect)), Vec::new());
+    let clients = Vec::from_iter((0..CLIENTS).map(connect));
+    let mut watches = Vec::new();
     for client in &clients {
-        let (key, range_end) = ("app/".into(), "app0".into());
+        let key = "app/".into();
+        let range_end = "app0".into();
         let request = WatchCreateRequest { key, range_end, prev_kv: true, ..Default::default() };
         watches.push(client.watch(request).await.expect("alice may watch"));
     }
     let mut values: [Option<Bytes>; KEYS] = Default::default();
     for (number, len) in VALUE_BYTES.into_iter().cycle().take(KEYS * VALUE_BYTES.len()).enumerate()
     {
-        let (key, value) = (format!("app/{}", number % KEYS), Bytes::from(vec![number as u8; len]));
+        let key = format!("app/{}", number % KEYS);
+        let value = Bytes::from(vec![number as u8; len]);
         let previous = values[number % KEYS].replace(value.clone());
         let revision =
             clients[number % CLIENTS].set(&key, value.clone()).await.expect("alice may write");
@@ -204,7 +207,8 @@ async fn a_user_writes_only_its_prefix_in_bursts() {
 async fn a_user_reads_no_value_that_is_written_while_its_permission_is_revoked() {
     const ROUNDS: usize = 10;
     let (cluster, root) = start_guarded().await;
-    let (addr, keys) = (&cluster.nodes[0].rpc_addr, keys_below("app"));
+    let addr = &cluster.nodes[0].rpc_addr;
+    let keys = keys_below("app");
     let token = auth::login(addr, "root").await;
     set_all(&root, &keys, "public").await;
 
@@ -212,9 +216,11 @@ async fn a_user_reads_no_value_that_is_written_while_its_permission_is_revoked()
     let is_done = Arc::<AtomicBool>::default();
     let mut tasks = JoinSet::new();
     for (number, client) in readers(&cluster).enumerate() {
-        let (alice, keys) = (as_user(&client, "alice"), keys.clone());
-        let (served, denied, is_done) =
-            (Arc::clone(&served), Arc::clone(&denied), Arc::clone(&is_done));
+        let alice = as_user(&client, "alice");
+        let keys = keys.clone();
+        let served = Arc::clone(&served);
+        let denied = Arc::clone(&denied);
+        let is_done = Arc::clone(&is_done);
         tasks.spawn(async move {
             let gets = Get::ALL.into_iter().cycle().skip(number);
             for get in gets.take_while(|_| !is_done.load(Ordering::Relaxed)) {
@@ -230,7 +236,8 @@ async fn a_user_reads_no_value_that_is_written_while_its_permission_is_revoked()
         });
     }
 
-    let (key, range_end) = (Bytes::from("app/"), Bytes::from("app0"));
+    let key = Bytes::from("app/");
+    let range_end = Bytes::from("app0");
     let revoke = pb::AuthRoleRevokePermissionRequest {
         role: "app".into(),
         key: key.clone(),

@@ -32,9 +32,10 @@ impl Clients {
         let (tasks, puts, is_stopping) = Default::default();
         let mut clients = Clients { tasks, puts, is_stopping };
         for (client, member) in members.repeat(CLIENTS_A_MEMBER).into_iter().enumerate() {
-            let (addr, prefix) =
-                (cluster.nodes[member].rpc_addr.clone(), format!("{prefix}/{client}"));
-            let (puts, is_stopping) = (clients.puts.clone(), clients.is_stopping.clone());
+            let addr = cluster.nodes[member].rpc_addr.clone();
+            let prefix = format!("{prefix}/{client}");
+            let puts = clients.puts.clone();
+            let is_stopping = clients.is_stopping.clone();
             clients.tasks.spawn(async move {
                 for number in (0..).take_while(|_| !is_stopping.load(Ordering::Relaxed)) {
                     put_and_read(&addr, format!("{prefix}/{number}")).await;

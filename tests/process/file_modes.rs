@@ -27,7 +27,8 @@ fn entries(dir: &Path) -> Vec<PathBuf> {
 #[tokio::test]
 async fn a_restore_is_private_and_a_start_closes_only_its_own_files_and_only_to_others() {
     let mut cluster = Cluster::empty().patient().grow(1).await;
-    let (top, dir) = (cluster.directory().to_owned(), cluster.nodes[0].data_dir.clone());
+    let top = cluster.directory().to_owned();
+    let dir = cluster.nodes[0].data_dir.clone();
     cluster.client().set("k", "secret").await.unwrap();
     within(&top, &format!("snapshot save backup --endpoints {}", cluster.nodes[0].rpc_addr))
         .await
@@ -94,7 +95,8 @@ async fn a_member_replaces_removes_or_only_reads_the_files_that_it_cannot_write(
     let mut cluster = Cluster::empty().patient();
     cluster.settings = "max-memory-bytes: 128Mi\n".to_owned();
     let mut cluster = cluster.grow(1).await;
-    let (client, dir) = (cluster.client(), cluster.nodes[0].data_dir.clone());
+    let client = cluster.client();
+    let dir = cluster.nodes[0].data_dir.clone();
     write_until(&client, || named(&dir, "snapshot-").len() == 2).await;
     cluster.stop(0, Signal::TERM).await;
 
@@ -137,7 +139,8 @@ async fn a_start_refuses_only_what_would_end_the_server_later() {
     skip::unless!(skip::mounts());
     let mut cluster = Cluster::start(1).await;
     cluster.stop(0, Signal::TERM).await;
-    let (node, dir) = (&cluster.nodes[0], &cluster.nodes[0].data_dir);
+    let node = &cluster.nodes[0];
+    let dir = &cluster.nodes[0].data_dir;
 
     for path in [dir, &dir.join("hard-state"), &named(dir, "wal-")[0]] {
         let before = mode(path);
@@ -146,7 +149,8 @@ async fn a_start_refuses_only_what_would_end_the_server_later() {
         let status = poll::until_exit(&mut server, STOP_LIMIT).await;
         set_mode(path, before);
 
-        let (name, output) = (path.file_name().unwrap().to_string_lossy(), server.output());
+        let name = path.file_name().unwrap().to_string_lossy();
+        let output = server.output();
         let names_it = |line: &str| line.contains(&*name) && line.contains("Permission denied");
         assert!(status.code() == Some(1) && output.lines().any(names_it), "{output}");
     }
@@ -170,7 +174,8 @@ async fn doctor_as_root_names_the_files_that_the_owner_of_the_directory_cannot_u
     skip::unless!(skip::root());
     let mut cluster = Cluster::start(1).await;
     cluster.kill(0);
-    let (node, top) = (&cluster.nodes[0], cluster.directory());
+    let node = &cluster.nodes[0];
+    let top = cluster.directory();
     fs::create_dir(top.join("keys")).unwrap();
     for name in ["tls.crt", "keys/tls.key", "secret", "audit.log", "node-0/notes"] {
         fs::write(top.join(name), "").unwrap();

@@ -121,7 +121,8 @@ async fn set_leased(client: &Client, key: &str) {
 #[tokio::test]
 async fn a_push_writes_only_differences_and_prunes_only_what_a_push_can_write() {
     let cluster = Cluster::start(1).await;
-    let (desk, client) = (Desk::new(&cluster), cluster.client());
+    let desk = Desk::new(&cluster);
+    let client = cluster.client();
     let kept = ["app", "app/", "app/.env", "app//x", "app/folder/", "apple"];
     for key in kept.iter().chain(&["app/old", "app/equal", "app/db/host"]) {
         client.set(*key, "").await.unwrap();
@@ -155,7 +156,8 @@ async fn a_push_writes_only_differences_and_prunes_only_what_a_push_can_write() 
 #[tokio::test]
 async fn a_bad_file_or_argument_is_named_before_any_write() {
     let cluster = Cluster::start(1).await;
-    let (desk, client) = (Desk::new(&cluster), cluster.client());
+    let desk = Desk::new(&cluster);
+    let client = cluster.client();
     set_leased(&client, "app/lock").await;
     for name in
         ["in/a", "in/.git/config", "in/.env", "secret", "bare/.gitkeep", "leased/a", "leased/lock"]
@@ -210,9 +212,11 @@ async fn a_bad_file_or_argument_is_named_before_any_write() {
 #[tokio::test]
 async fn a_pull_writes_private_files_and_none_outside_its_directory() {
     let cluster = Cluster::start(1).await;
-    let (desk, client) = (Desk::new(&cluster), cluster.client());
+    let desk = Desk::new(&cluster);
+    let client = cluster.client();
     let absolute = desk.path("escaped").display().to_string();
-    let (long, deep) = ("n".repeat(256), "d/".repeat(2000) + "f");
+    let long = "n".repeat(256);
+    let deep = "d/".repeat(2000) + "f";
     let skipped = [
         "../../escaped",
         "a/../../../escaped",
@@ -262,7 +266,8 @@ async fn a_pull_writes_private_files_and_none_outside_its_directory() {
 async fn the_files_get_the_group_of_the_directory_that_they_replace() {
     skip::unless!(skip::root());
     let cluster = Cluster::start(1).await;
-    let (desk, client) = (Desk::new(&cluster), cluster.client());
+    let desk = Desk::new(&cluster);
+    let client = cluster.client();
     let assert_group = |group| {
         for name in ["etc/.out.mokv", "etc/out", "etc/out/a", "etc/out/a/first"] {
             assert_eq!(desk.path(name).metadata().unwrap().gid(), group, "{name}");
@@ -313,7 +318,8 @@ async fn the_files_get_the_group_of_the_directory_that_they_replace() {
 async fn a_leftover_that_cannot_be_removed_gets_one_warning_and_stops_nothing() {
     skip::unless!(skip::mounts());
     let cluster = Cluster::start(1).await;
-    let (desk, client) = (Desk::new(&cluster), cluster.client());
+    let desk = Desk::new(&cluster);
+    let client = cluster.client();
     client.set("app/a", "0").await.unwrap();
     desk.run("pull app out").await.ok();
 
@@ -375,7 +381,8 @@ async fn a_pull_removes_the_state_that_an_image_has_brought() {
 #[tokio::test]
 async fn a_hung_command_gets_a_warning_and_the_changes_follow_its_end() {
     let cluster = Cluster::start(1).await;
-    let (desk, client) = (Desk::new(&cluster), cluster.client());
+    let desk = Desk::new(&cluster);
+    let client = cluster.client();
     client.set("app/a", "1").await.unwrap();
 
     // The loop also ends with the directory of a failed test.
@@ -419,7 +426,8 @@ async fn a_login_that_is_refused_after_an_outage_is_reported() {
 #[tokio::test]
 async fn the_command_runs_until_it_has_succeeded_for_the_present_state() {
     let cluster = Cluster::start(1).await;
-    let (desk, client) = (Desk::new(&cluster), cluster.client());
+    let desk = Desk::new(&cluster);
+    let client = cluster.client();
     client.set("app/a", "1").await.unwrap();
 
     for (end, code, runs) in [
@@ -461,7 +469,8 @@ async fn a_command_has_succeeded_even_if_that_cannot_be_recorded() {
 #[tokio::test]
 async fn a_watch_outlasts_the_removal_of_its_files_and_drops_none_in_silence() {
     let cluster = Cluster::start(1).await;
-    let (desk, client) = (Desk::new(&cluster), cluster.client());
+    let desk = Desk::new(&cluster);
+    let client = cluster.client();
     client.set("app/a", "1").await.unwrap();
     let _pull = desk.spawn("pull app work/out --watch");
     desk.until_has("log", "switched").await;
@@ -479,7 +488,8 @@ async fn a_watch_outlasts_the_removal_of_its_files_and_drops_none_in_silence() {
 async fn a_full_disk_leaves_the_last_state_until_there_is_space() {
     skip::unless!(skip::mounts());
     let cluster = Cluster::start(1).await;
-    let (desk, volume) = (Desk::new(&cluster), skip::Volume::new(512 << 10));
+    let desk = Desk::new(&cluster);
+    let volume = skip::Volume::new(512 << 10);
     symlink(volume.path(""), desk.path("volume")).unwrap();
     desk.write("volume/ballast", vec![0; 300 << 10]);
     desk.write("in/a", "old");
@@ -541,7 +551,8 @@ async fn a_user_of_one_prefix_reloads_whole_pushes_through_kills_and_compactions
 #[tokio::test]
 async fn an_import_keeps_the_leases_of_equal_values_and_names_those_that_it_removes() {
     let (cluster, addr) = auth::start(1, "").await;
-    let (mut desk, client) = (Desk::new(&cluster), cluster.client());
+    let mut desk = Desk::new(&cluster);
+    let client = cluster.client();
     client.set("app/mode", "test").await.unwrap();
     set_leased(&client, "app/lock").await;
     assert!(desk.run("du").await.ok().contains("(leases of all keys: 1)"));

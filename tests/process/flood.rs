@@ -26,7 +26,8 @@ async fn a_client_that_holds_all_it_can_get_leaves_room_for_others() {
     for i in 0..50 {
         client.set(format!("large/{i}"), large.clone()).await.expect("a write");
     }
-    let (addr, pid) = (cluster.nodes[0].rpc_addr.clone(), cluster.nodes[0].id());
+    let addr = cluster.nodes[0].rpc_addr.clone();
+    let pid = cluster.nodes[0].id();
     let before = resident_bytes(pid);
     let half = framed(&large).split_to(1 << 19);
     let mut held = Vec::new();

@@ -25,7 +25,8 @@ const FIRST_DATA: u64 = 4096 + 40;
 #[tokio::test]
 async fn a_member_without_seeds_heals_its_log_and_its_snapshot_and_repairs_files_in_use() {
     let mut cluster = written(3, "corrupt-check-time: 200ms\n").await;
-    let (dir, first) = (cluster.nodes[0].data_dir.clone(), id_of(&cluster, 0).await);
+    let dir = cluster.nodes[0].data_dir.clone();
+    let first = id_of(&cluster, 0).await;
     cluster.kill(0);
     flip(&dir.join(FIRST_SEGMENT), FIRST_DATA);
     cluster.start_node(0);
@@ -54,7 +55,8 @@ async fn a_member_without_seeds_heals_its_log_and_its_snapshot_and_repairs_files
 async fn a_follower_that_lost_the_end_of_its_log_and_the_mark_records_that_and_heals() {
     let mut cluster = written(3, "heal-timeout: 0\n").await;
     let follower = (cluster.leader().await + 1) % 3;
-    let (old, dir) = (id_of(&cluster, follower).await, cluster.nodes[follower].data_dir.clone());
+    let old = id_of(&cluster, follower).await;
+    let dir = cluster.nodes[follower].data_dir.clone();
     cluster.kill(follower);
     let log = File::options().write(true).open(dir.join(FIRST_SEGMENT));
     log.expect("it exists").write_all_at(&[0; 1 << 16], FIRST_DATA).expect("it is writable");
@@ -121,7 +123,8 @@ async fn without_a_majority_or_with_healing_off_a_damaged_member_stops_and_chang
 #[tokio::test]
 async fn a_flipped_bit_raises_the_alarm_until_there_is_a_majority_to_heal_from() {
     let mut cluster = written(2, "corrupt-check-time: 200ms\n").await;
-    let (leader, addr) = (cluster.leader().await, cluster.nodes[1].rpc_addr.clone());
+    let leader = cluster.leader().await;
+    let addr = cluster.nodes[1].rpc_addr.clone();
     let old = id_of(&cluster, leader).await;
     flip_in_memory(cluster.nodes[leader].id());
     poll::until("the other member reports the alarm", READY_LIMIT, async || {
@@ -188,10 +191,12 @@ fn flip_in_memory(process: u32) {
     let mut flipped = 0;
     for line in maps.lines().filter(|line| line.contains(" rw-p ")) {
         let mut bounds = line.split(['-', ' ']).map(|it| u64::from_str_radix(it, 16).expect("hex"));
-        let (start, end) = (bounds.next().expect("a start"), bounds.next().expect("an end"));
+        let start = bounds.next().expect("a start");
+        let end = bounds.next().expect("an end");
         for page in (start..end).step_by(page_bytes) {
             // The allocator reserves gigabytes. The highest bit marks the pages that it uses.
-            let (mut entry, at) = ([0; 8], page / page_bytes as u64 * 8);
+            let mut entry = [0; 8];
+            let at = page / page_bytes as u64 * 8;
             if pagemap.read_exact_at(&mut entry, at).is_err() || i64::from_ne_bytes(entry) >= 0 {
                 continue;
             }

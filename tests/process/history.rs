@@ -16,7 +16,8 @@ type Outcome = Result<(), Box<dyn std::error::Error>>;
 #[tokio::test]
 async fn a_history_has_each_kept_version_and_says_how_far_back_it_reaches() -> Outcome {
     let cluster = Cluster::start(1).await.patient();
-    let (client, addr) = (cluster.client(), &cluster.nodes[0].rpc_addr);
+    let client = cluster.client();
+    let addr = &cluster.nodes[0].rpc_addr;
     client.set("k", "one").await?;
     client.set("k2", "other").await?;
     client.set("k", &b"\x1b\t\xff"[..]).await?;
@@ -63,7 +64,8 @@ async fn the_write_after_a_delete_beyond_the_history_limit_is_found() -> Outcome
     let mut cluster = Cluster::empty().patient();
     cluster.settings = "history-bytes: 64KiB\n".to_owned();
     let cluster = cluster.grow(1).await;
-    let (client, addr) = (cluster.client(), &cluster.nodes[0].rpc_addr);
+    let client = cluster.client();
+    let addr = &cluster.nodes[0].rpc_addr;
     client.set("k", "kept").await?;
     for hundred in 0..20 {
         let puts = (0..100).map(|n| PutRequest::new(format!("a/{hundred:0100}{n}"), "v"));
@@ -128,7 +130,8 @@ async fn commands_read_a_large_revision_in_parts() -> Outcome {
     const KEYS: usize = 64;
     const VALUE_BYTES: usize = 1 << 20;
     let cluster = Cluster::start(1).await.patient();
-    let (client, addr) = (cluster.client(), &cluster.nodes[0].rpc_addr);
+    let client = cluster.client();
+    let addr = &cluster.nodes[0].rpc_addr;
     for number in 0..KEYS {
         let put = PutRequest::new(format!("a/{number:02}"), vec![b'v'; VALUE_BYTES]);
         client.txn(TxnRequest::new().then(put)).await?;
@@ -138,7 +141,8 @@ async fn commands_read_a_large_revision_in_parts() -> Outcome {
 
     let request = WatchCreateRequest::new(Keys::all()).start_revision(revision).with_previous();
     let whole = client.watch(request.clone()).await?.next().await?;
-    let (mut history, mut parts) = (client.history(request).await?, Vec::new());
+    let mut history = client.history(request).await?;
+    let mut parts = Vec::new();
     while let Some(part) = history.next_part().await? {
         parts.push(part);
     }

@@ -76,7 +76,8 @@ async fn grpc_is_narrowed_once_and_no_frame_comes_between_two_calls() {
 
     // As nginx does, the client makes its first call before it acknowledges the settings.
     for value_bytes in [30_000, 100, 1_000_000, 1_000_000] {
-        let (id, request) = (client.call("/api.KV/Set"), set(value_bytes));
+        let id = client.call("/api.KV/Set");
+        let request = set(value_bytes);
         let (start, rest) = request.split_at(request.len().min(START_BYTES) - 1);
         client.send(id, start, 0);
         client.ping();
@@ -424,7 +425,8 @@ impl Connection {
         self.socket.read_exact(&mut payload).expect("the frame is whole");
         self.frames += 1;
 
-        let (kind, flags) = (head[3], head[4]);
+        let kind = head[3];
+        let flags = head[4];
         match (kind, self.streams.get_mut(&number(&head[5..]))) {
             (GOAWAY, _) => panic!("the server closes the connection: {payload:?}"),
             (PING, _) if flags == ACK => self.is_pinging = false,

@@ -95,7 +95,8 @@ async fn a_key_that_the_last_revision_changed_twice_is_watched_and_outlasts_a_co
     for (key, range_end, expected) in
         [("a", "z", "-a -b -c -e +a +b +d +e -d -e"), ("a", "", "-a +a"), ("e", "", "-e +e -e")]
     {
-        let (key, range_end) = (key.into(), range_end.into());
+        let key = key.into();
+        let range_end = range_end.into();
         let request =
             WatchCreateRequest { key, range_end, start_revision: 7, ..Default::default() };
         let mut watch = cluster.client().watch(request).await.expect("the server serves");
@@ -292,7 +293,8 @@ fn no_damage_to_the_start_of_a_page_panics_or_loses_a_key_silently() {
         let items = |part: &_| if let SnapshotPart::Items(items) = part { items.len() } else { 0 };
         parts.iter().map(items).sum::<usize>()
     };
-    let (intact, mut refusals) = (count(&convert(&file, usize::MAX).expect("it is intact")), 0);
+    let intact = count(&convert(&file, usize::MAX).expect("it is intact"));
+    let mut refusals = 0;
     for at in (0..file.len()).filter(|at| at % PAGE_BYTES < 32) {
         file[at] ^= 0x81;
         match convert(&file, usize::MAX) {

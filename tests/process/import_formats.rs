@@ -16,7 +16,8 @@ async fn import(addr: &str, input: &str) -> Ran {
 #[tokio::test]
 async fn a_leased_line_creates_a_key_and_overwrites_none() {
     let cluster = Cluster::start(1).await;
-    let (client, addr) = (cluster.client(), &cluster.nodes[0].rpc_addr);
+    let client = cluster.client();
+    let addr = &cluster.nodes[0].rpc_addr;
     let lease = client.grant(Duration::from_mins(10)).await.unwrap().id;
     client.set_with_lease("held", "db-2", lease).await.unwrap();
     for (key, value) in [("plain", "db-2"), ("same", "db-1"), ("setting", "bad")] {
@@ -71,7 +72,8 @@ async fn a_range_of_etcds_api_is_imported_and_one_without_values_changes_nothing
 async fn each_advised_conversion_gives_the_meant_value() {
     skip::unless!(skip::succeeds("jq", "jq --version"));
     let cluster = Cluster::start(1).await;
-    let (client, addr) = (cluster.client(), &cluster.nodes[0].rpc_addr);
+    let client = cluster.client();
+    let addr = &cluster.nodes[0].rpc_addr;
     let pair = r#"{"key":"aw==","mod_revision":2,"value":"dg=="}"#;
 
     // The number selects one of the commands in the error.

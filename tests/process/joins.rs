@@ -66,8 +66,10 @@ fn set_seeds(cluster: &Cluster, number: usize, seeds: &[usize], more: &str) {
 #[tokio::test]
 async fn a_new_server_gets_no_keys_until_root_adds_it() {
     let mut cluster = guarded(2, "").await;
-    let (leader, new) = (cluster.leader().await, cluster.add_node());
-    let (addr, peer) = (cluster.nodes[0].rpc_addr.clone(), cluster.nodes[new].gossip_addr.clone());
+    let leader = cluster.leader().await;
+    let new = cluster.add_node();
+    let addr = cluster.nodes[0].rpc_addr.clone();
+    let peer = cluster.nodes[new].gossip_addr.clone();
     let (add, cancel) = (format!("member add {peer}"), format!("member add {peer} --cancel"));
 
     // A script may repeat the command.
@@ -131,7 +133,8 @@ async fn any_server_joins_with_open_joins() {
 async fn a_server_with_a_certificate_joins_without_a_command() {
     let machine = Machine::new();
     machine.sign("peer", "localhost");
-    let (clients, peers) = (free_ports(2), free_ports(2));
+    let clients = free_ports(2);
+    let peers = free_ports(2);
     let start = |number: usize| {
         let members = (0..=number).map(|it| format!("m{it}=https://localhost:{}", peers[it]));
         let flags = format!(
@@ -144,7 +147,8 @@ async fn a_server_with_a_certificate_joins_without_a_command() {
         machine.start(&format!("m{number}"), &flags)
     };
 
-    let (first, addr) = (start(0), format!("127.0.0.1:{}", clients[0]));
+    let first = start(0);
+    let addr = format!("127.0.0.1:{}", clients[0]);
     until_ready(&first).await;
     auth::add_users(&addr).await;
     auth::enable(&addr).await;

@@ -25,7 +25,8 @@ async fn recover(cluster: &Cluster, number: usize, flags: &str) -> Ran {
 
 #[tokio::test]
 async fn a_restarted_standby_with_tls_is_recovered_and_the_old_voter_rejoins() {
-    let (mut cluster, authority) = (Cluster::empty(), Authority::new("authority").unwrap());
+    let mut cluster = Cluster::empty();
+    let authority = Authority::new("authority").unwrap();
     cluster.settings = Files::new(&cluster, &authority).settings();
     cluster.options.tls = Some(trusting(&[&authority]));
     let mut cluster = cluster.grow(1).await;
@@ -64,7 +65,8 @@ async fn a_restarted_standby_with_tls_is_recovered_and_the_old_voter_rejoins() {
 
 #[tokio::test]
 async fn a_survivor_that_could_not_start_again_keeps_running() {
-    let (mut cluster, authority) = (Cluster::empty(), Authority::new("authority").unwrap());
+    let mut cluster = Cluster::empty();
+    let authority = Authority::new("authority").unwrap();
     let certificates = Files::new(&cluster, &authority);
     cluster.settings = certificates.settings();
     cluster.options.tls = Some(trusting(&[&authority]));
@@ -74,7 +76,8 @@ async fn a_survivor_that_could_not_start_again_keeps_running() {
     }
     [1, 2].into_iter().for_each(|number| cluster.kill(number));
 
-    let (config, dir) = (&cluster.nodes[0].config, &cluster.nodes[0].data_dir);
+    let config = &cluster.nodes[0].config;
+    let dir = &cluster.nodes[0].data_dir;
     let line = format!("recover --data-dir={}", dir.display());
     let run =
         async |flags: &str| cli::run(&mut cli::command(&format!("{line} {flags}")), b"").await;
@@ -181,7 +184,8 @@ async fn a_survivor_with_etcds_flags_and_a_long_path_is_recovered_after_a_killed
     ["old", "new"].into_iter().for_each(|value| site.put('a', "kept", value));
     site.servers.retain(|name, _| *name == 'a');
 
-    let (line, socket) = (format!("recover {data_dir}"), dir.join("recover.sock"));
+    let line = format!("recover {data_dir}");
+    let socket = dir.join("recover.sock");
     let mut asking = cli::command(&line).stdin(Stdio::piped()).spawn().unwrap();
     poll::until("it has a socket", READY_LIMIT, async || ensure(socket.exists(), "none")).await;
     assert_eq!(fs::metadata(&socket).unwrap().permissions().mode() & 0o777, 0o600);

@@ -214,7 +214,8 @@ async fn the_log_the_status_and_doctor_name_exhausted_inodes() {
     fill(&client_of(node), 0, "disk full").await;
 
     poll::until("the log and the status name the cause", READY_LIMIT, async || {
-        let (log, status) = (node.output(), cli::at(&node.rpc_addr, "status").await.stderr);
+        let log = node.output();
+        let status = cli::at(&node.rpc_addr, "status").await.stderr;
         ensure(
             log.contains("to free inodes") && log.contains("out of inodes: cannot create"),
             log,

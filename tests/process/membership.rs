@@ -126,8 +126,8 @@ async fn a_first_member_that_left_creates_no_second_cluster_and_can_join_again()
 async fn a_restarted_member_reports_its_data_only_once_it_has_caught_up() {
     const STATUS: &str = "/etcdserverpb.Maintenance/Status";
     let mut cluster = Cluster::start(3).await;
-    let (addr, metrics) =
-        (cluster.nodes[0].rpc_addr.clone(), cluster.nodes[0].metrics_addr.clone());
+    let addr = cluster.nodes[0].rpc_addr.clone();
+    let metrics = cluster.nodes[0].metrics_addr.clone();
     let call = async |path| wire::call(&addr, path, &()).await;
     let revision =
         |answer| wire::decode::<pb::StatusResponse>(&answer).header.map(|it| it.revision);
@@ -201,7 +201,8 @@ async fn a_member_that_was_replaced_while_its_volume_was_missing_fails_once_and_
     let mut cluster = Cluster::start(3).await;
     cluster.client().set("key", "value").await.expect("a write");
     let old = cluster.status(2).await.expect("it answers").node_id;
-    let (dir, volume) = (cluster.nodes[2].data_dir.clone(), cluster.directory().join("volume"));
+    let dir = cluster.nodes[2].data_dir.clone();
+    let volume = cluster.directory().join("volume");
 
     cluster.stop(2, Signal::TERM).await;
     fs::rename(&dir, &volume).expect("the volume can be moved");
@@ -271,9 +272,12 @@ struct Readers {
 impl Readers {
     /// Starts readers of `key`, which must have a value.
     fn start(client: &Client, key: String) -> Readers {
-        let (stopping, reads) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
+        let stopping = Arc::new(AtomicBool::new(false));
+        let reads = Arc::new(AtomicUsize::new(0));
         let tasks = (0..READERS).map(|_| {
-            let (client, stopping, reads) = (client.clone(), stopping.clone(), reads.clone());
+            let client = client.clone();
+            let stopping = stopping.clone();
+            let reads = reads.clone();
             let key = key.clone();
             tokio::spawn(async move {
                 while !stopping.load(Ordering::Relaxed) {

@@ -15,7 +15,8 @@ use mokv_test_support::poll::{self, ensure};
 #[tokio::test]
 async fn scattered_deletes_return_their_memory_far_below_the_limit() {
     let cluster = Cluster::empty().patient().grow(1).await;
-    let (client, keys) = (cluster.client(), 32_000);
+    let client = cluster.client();
+    let keys = 32_000;
     write(&cluster, 0..keys, 4 * KIB).await;
     let resident = || status_bytes(cluster.nodes[0].id(), "VmRSS:");
     let before = resident();

@@ -89,8 +89,10 @@ async fn fill(client: &Client, value: &'static str) {
 
 #[tokio::test]
 async fn a_renamed_prefix_has_its_leases_and_every_write_from_before_the_signal() {
-    let (source, target) = (Cluster::start(1).await, Cluster::start(1).await);
-    let (from, to) = (source.client(), target.client());
+    let source = Cluster::start(1).await;
+    let target = Cluster::start(1).await;
+    let from = source.client();
+    let to = target.client();
     let lease = from.grant(HOUR).await.unwrap().id;
     fill(&from, "old").await;
     from.set_with_lease("app/service", "a:1", lease).await.unwrap();
@@ -114,8 +116,10 @@ async fn a_renamed_prefix_has_its_leases_and_every_write_from_before_the_signal(
 
 #[tokio::test]
 async fn the_writes_of_other_clients_stay_and_only_a_lost_put_is_a_failure() {
-    let (source, target) = (Cluster::start(1).await, Cluster::start(1).await);
-    let (from, to) = (source.client(), target.client());
+    let source = Cluster::start(1).await;
+    let target = Cluster::start(1).await;
+    let from = source.client();
+    let to = target.client();
     fill(&from, "old").await;
 
     let mirror = start(&source, &target, "app/").await;
@@ -147,8 +151,10 @@ async fn the_writes_of_other_clients_stay_and_only_a_lost_put_is_a_failure() {
 
 #[tokio::test]
 async fn a_mirror_outlasts_killed_leaders_a_compaction_and_an_expired_lease() {
-    let (mut source, mut target) = (Cluster::start(3).await, Cluster::start(3).await);
-    let (from, to) = (source.client(), target.client());
+    let mut source = Cluster::start(3).await;
+    let mut target = Cluster::start(3).await;
+    let from = source.client();
+    let to = target.client();
     let lease = from.grant(HOUR).await.unwrap().id;
     from.set_with_lease("app/service", "a:1", lease).await.unwrap();
     fill(&from, "old").await;
@@ -172,7 +178,8 @@ async fn a_mirror_outlasts_killed_leaders_a_compaction_and_an_expired_lease() {
 
 #[tokio::test]
 async fn a_source_that_comes_back_empty_ends_the_mirror_and_deletes_nothing() {
-    let (mut source, target) = (Cluster::start(1).await, Cluster::start(1).await);
+    let mut source = Cluster::start(1).await;
+    let target = Cluster::start(1).await;
     let from = source.client();
     let lease = from.grant(HOUR).await.unwrap().id;
     for key in ["app/a", "app/b"] {
@@ -191,7 +198,8 @@ async fn a_source_that_comes_back_empty_ends_the_mirror_and_deletes_nothing() {
 #[tokio::test]
 async fn neither_an_emptied_target_nor_a_source_that_has_lost_its_keys_and_history_goes_unnoticed()
 {
-    let (mut source, mut target) = (Cluster::start(1).await, Cluster::start(1).await);
+    let mut source = Cluster::start(1).await;
+    let mut target = Cluster::start(1).await;
     let from = source.client();
     fill(&from, "old").await;
     let mirror = start(&source, &target, "app/").await;
@@ -214,7 +222,8 @@ async fn neither_an_emptied_target_nor_a_source_that_has_lost_its_keys_and_histo
 
 #[tokio::test]
 async fn a_refusal_of_either_side_ends_the_mirror_with_its_cause() {
-    let ((source, addr), target) = (auth::start(1, "").await, start_with_quota().await);
+    let (source, addr) = auth::start(1, "").await;
+    let target = start_with_quota().await;
     source.client().set("app/large", vec![0; 500_000]).await.unwrap();
     auth::enable(&addr).await;
     let alice = format!("--from-user=alice:{}", auth::PASSWORD);

@@ -19,13 +19,15 @@ async fn old_and_new_connections_pass_the_waiting_ones_of_another_address() {
     for io in ["--io=auto", "--io=epoll"] {
         let mut cluster = Cluster::empty();
         cluster.add_node();
-        let (node, client) = (&cluster.nodes[0], client_of(&cluster, 0));
+        let node = &cluster.nodes[0];
+        let client = client_of(&cluster, 0);
         let mut command = Command::new(mokv());
         command.arg(format!("--config-file={}", node.config.display())).args([io, "--shards=1"]);
         let mut server = Process::spawn(&mut command, &node.log).expect("mokv can be started");
         poll::until("it takes a write", READY_LIMIT, async || client.set("k", "v").await).await;
 
-        let (mut connections, mut before) = (Vec::new(), 0);
+        let mut connections = Vec::new();
+        let mut before = 0;
         for host in [2; BUSY_CONNECTIONS].into_iter().chain([3]) {
             let mut connection = Connection::open(host, &node.rpc_addr).await;
             connection.send_put().await;

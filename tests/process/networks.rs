@@ -40,7 +40,8 @@ fn start_with_names(machine: &Machine, name: &str, hosts: &str, arguments: &str)
 async fn a_cluster_forms_although_each_machine_maps_its_own_name_to_loopback() {
     skip::unless!(own_hosts_file());
     for is_etcd in [true, false] {
-        let (machine, ports) = (Machine::new(), free_ports(3));
+        let machine = Machine::new();
+        let ports = free_ports(3);
         let [rpc, peer, metrics] = ports[..] else { panic!("three ports") };
         let start = |own: u8| {
             let line = |n: u8| {
@@ -67,7 +68,8 @@ async fn a_cluster_forms_although_each_machine_maps_its_own_name_to_loopback() {
 #[tokio::test]
 async fn a_member_serves_without_its_own_name_or_waits_for_it() {
     skip::unless!(own_hosts_file());
-    let (machine, ports) = (Machine::new(), free_ports(3));
+    let machine = Machine::new();
+    let ports = free_ports(3);
     let [rpc, peer, metrics] = ports[..] else { panic!("three ports") };
     let native =
         format!("--bootstrap --bind-addr kv:{peer} --rpc-port {rpc} --metrics-port {metrics}");
@@ -91,7 +93,8 @@ async fn a_member_serves_without_its_own_name_or_waits_for_it() {
 #[tokio::test]
 async fn a_port_that_is_taken_at_a_further_address_stops_no_start_and_is_opened_later() {
     skip::unless!(own_hosts_file());
-    let (machine, ports) = (Machine::new(), free_ports(3));
+    let machine = Machine::new();
+    let ports = free_ports(3);
     let [rpc, peer, metrics] = ports[..] else { panic!("three ports") };
     let further = format!("127.0.0.2:{metrics}");
     let other = TcpListener::bind(&further).expect("the port is free");
@@ -112,7 +115,8 @@ async fn all_addresses_include_those_of_ipv6() {
     skip::unless!(
         std::net::TcpListener::bind("[::1]:0").map(drop).map_err(|it| format!("needs IPv6: {it}"))
     );
-    let (machine, ports) = (Machine::new(), free_ports(6));
+    let machine = Machine::new();
+    let ports = free_ports(6);
     let start = |own: usize| {
         let [peer, rpc, metrics] = ports[3 * own..3 * own + 3] else { panic!("three ports") };
         let arguments = format!(
@@ -160,7 +164,8 @@ async fn members_and_clients_use_unix_sockets_and_free_ports() {
 
 #[tokio::test]
 async fn one_self_signed_certificate_serves_members_and_clients() {
-    let (machine, ports) = (Machine::new(), free_ports(5));
+    let machine = Machine::new();
+    let ports = free_ports(5);
     let mut params =
         CertificateParams::new(["127.0.0.1", "peer.mokv"].map(String::from)).expect("names");
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -214,7 +219,8 @@ async fn one_self_signed_certificate_serves_members_and_clients() {
 async fn peers_change_to_https_one_at_a_time() {
     let machine = Machine::new();
     machine.sign("peer", "127.0.0.1");
-    let (clients, peers) = (free_ports(3), free_ports(3));
+    let clients = free_ports(3);
+    let peers = free_ports(3);
     let start = |own: usize, step: usize| {
         let scheme = if step == 2 { "https" } else { "http" };
         let members =
@@ -258,14 +264,16 @@ async fn the_limit_of_connections_follows_from_the_memory() {
     skip::unless!(skip::open_files(2 * WATCHES as u64));
     let maximum = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).expect("it is allowed");
-    let (machine, port) = (Machine::new(), free_ports(1)[0]);
+    let machine = Machine::new();
+    let port = free_ports(1)[0];
     let flags = format!(
         "--listen-client-urls http://127.0.0.1:{port} --listen-peer-urls http://localhost:0 --max-memory-bytes 1Gi"
     );
     let server = machine.start("one", &flags);
     until_ready(&server).await;
     let read_until = |socket: &mut TcpStream, word: &str| {
-        let (mut received, mut buffer) = (String::new(), [0; 1024]);
+        let mut received = String::new();
+        let mut buffer = [0; 1024];
         while !received.contains(word) {
             let read = socket.read(&mut buffer).expect(word);
             assert!(read > 0, "closed before {word}");

@@ -108,7 +108,8 @@ async fn a_full_or_stalled_audit_log_delays_no_call_and_a_wrong_path_is_refused(
         let mut cluster = Cluster::empty();
         cluster.settings = format!("audit-log: {}\n", path.display());
         let cluster = cluster.grow(1).await;
-        let (client, key) = (cluster.client(), "\x01".repeat(4_000));
+        let client = cluster.client();
+        let key = "\x01".repeat(4_000);
         poll::until("lines are dropped", READY_LIMIT, async || {
             for _ in 0..100 {
                 client.set(&key, "").await.expect("it is written");
@@ -130,8 +131,10 @@ async fn a_full_or_stalled_audit_log_delays_no_call_and_a_wrong_path_is_refused(
 #[tokio::test]
 async fn slow_calls_have_keys_only_under_the_flags_of_etcd_and_changes_of_users_are_logged() {
     for (more, has_keys) in [("", true), ("--log-keys=false --log-level warn", false)] {
-        let (machine, ports) = (Machine::new(), free_ports(2));
-        let (addr, peer) = (format!("127.0.0.1:{}", ports[0]), ports[1]);
+        let machine = Machine::new();
+        let ports = free_ports(2);
+        let addr = format!("127.0.0.1:{}", ports[0]);
+        let peer = ports[1];
         let flags = format!(
             "--listen-client-urls http://{addr} --listen-peer-urls http://127.0.0.1:{peer} --bcrypt-cost 4 \
              --warning-unary-request-duration 1ms --warning-apply-duration=1h {more}"

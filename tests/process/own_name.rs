@@ -290,7 +290,8 @@ async fn a_retired_machine_stays_down_while_its_replacement_runs_under_the_same_
              --bootstrap-expect 3 --start-join-addrs n1:8401,n2:8401,n3:8401"
         ))
     };
-    let (_others, mut retired) = ([serve("n1", 1), serve("n2", 2)], serve("n3", 3));
+    let _others = [serve("n1", 1), serve("n2", 2)];
+    let mut retired = serve("n3", 3);
     until_ready(&retired).await;
     retired.kill();
 

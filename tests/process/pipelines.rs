@@ -88,12 +88,15 @@ async fn a_response_that_is_too_large_for_a_pipeline_comes_in_a_unary_call() {
 async fn a_rolling_restart_fails_no_call_and_a_kill_applies_none_twice() {
     let mut cluster = Cluster::start(3).await.patient();
     for (signal, restarts) in [(Signal::TERM, 3), (Signal::KILL, 1)] {
-        let (client, stopping) = (cluster.client(), Arc::<AtomicBool>::default());
+        let client = cluster.client();
+        let stopping = Arc::<AtomicBool>::default();
         let write = |task: usize| {
             let client = if task % 2 == 1 { client.without_pipelining() } else { client.clone() };
-            let (key, stopping) = (format!("{restarts}/{task}"), Arc::clone(&stopping));
+            let key = format!("{restarts}/{task}");
+            let stopping = Arc::clone(&stopping);
             async move {
-                let (mut done, mut unknown) = (0, 0);
+                let mut done = 0;
+                let mut unknown = 0;
                 while !stopping.load(Ordering::Relaxed) {
                     match client.set(&key, "v").await {
                         Ok(_) => done += 1,
@@ -106,7 +109,8 @@ async fn a_rolling_restart_fails_no_call_and_a_kill_applies_none_twice() {
                 }
             }
         };
-        let (writers, first) = (JoinSet::from_iter((0..128).map(write)), cluster.leader().await);
+        let writers = JoinSet::from_iter((0..128).map(write));
+        let first = cluster.leader().await;
         for member in (first..first + restarts).map(|it| it % 3) {
             let before = pipelined(&cluster, member).await;
             poll::until("the member has pipelined calls", READY_LIMIT, async || {
@@ -128,7 +132,8 @@ async fn a_bench_counts_its_calls_asks_first_and_leaves_no_key() {
     let mut cluster = Cluster::empty();
     cluster.settings = "max-memory-bytes: 256MiB\n".to_owned();
     let cluster = cluster.grow(1).await;
-    let (client, addr) = (cluster.client(), &cluster.nodes[0].rpc_addr);
+    let client = cluster.client();
+    let addr = &cluster.nodes[0].rpc_addr;
     let all = async || {
         client.range(RangeRequest::new(Keys::prefix("")).count_only()).await.expect("it serves")
     };
@@ -166,7 +171,8 @@ async fn a_bench_counts_its_calls_asks_first_and_leaves_no_key() {
 async fn a_bench_stays_within_half_of_a_small_disk_and_says_what_it_leaves() {
     skip::unless!(skip::mounts());
     let cluster = Cluster::start_on(1, Some(256)).await;
-    let (client, addr) = (cluster.client(), &cluster.nodes[0].rpc_addr);
+    let client = cluster.client();
+    let addr = &cluster.nodes[0].rpc_addr;
     let free_bytes =
         async || client.space().await.expect("it serves").free_bytes.expect("it tells");
     let before = free_bytes().await;

@@ -60,7 +60,8 @@ async fn a_forced_standby_has_all_that_it_applied_and_fences_the_voters() {
     writers.stop().await;
     verify(&ledger, &cluster).await;
 
-    let (applied, earliest) = (cluster.status(3).await.unwrap().revision, revision_by_clock());
+    let applied = cluster.status(3).await.unwrap().revision;
+    let earliest = revision_by_clock();
     (0..3).for_each(|voter| cluster.kill(voter));
     cluster.stop(3, Signal::TERM).await;
     let config = &cluster.nodes[3].config;

@@ -69,7 +69,8 @@ fn revision(site: &Site, name: char) -> u64 {
 
 #[tokio::test]
 async fn what_etcdutl_has_bumped_rises_to_the_clock_once() {
-    let (mut site, earliest) = (Site::new(), revision_by_clock());
+    let mut site = Site::new();
+    let earliest = revision_by_clock();
     site.unpack_bumped();
     "ab".chars().for_each(|name| site.start(name, "abc", ""));
     site.until_ready("ab").await;
@@ -282,8 +283,8 @@ async fn both_formats_have_history_leases_and_users_and_convert_into_each_other(
         ];
         Vec::from_iter((32..38).map(all).chain(others).map(|(path, request)| {
             let mut response = site.call(name, path, &request);
-            (response["header"], response["TTL"]) =
-                (response["header"]["revision"].take(), json!(0));
+            response["header"] = response["header"]["revision"].take();
+            response["TTL"] = json!(0);
             response
         }))
     };

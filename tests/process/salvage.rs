@@ -62,7 +62,8 @@ async fn the_intact_keys_of_a_damaged_last_copy_are_salvaged() {
 #[tokio::test]
 async fn leased_keys_and_users_are_salvaged_whichever_earlier_block_is_damaged() {
     let mut cluster = Cluster::start(1).await;
-    let (client, addr) = (cluster.client(), cluster.nodes[0].rpc_addr.clone());
+    let client = cluster.client();
+    let addr = cluster.nodes[0].rpc_addr.clone();
     let lease = client.grant(Duration::from_hours(1)).await.expect("the server serves").id;
     client.set_with_lease("leased-key", "v", lease).await.expect("the server serves");
     cli::at(&addr, "user add alice --no-password").await.ok();

@@ -74,8 +74,10 @@ async fn a_server_that_is_not_admitted_sends_its_clients_away() {
 async fn a_member_whose_disk_alone_is_full_sends_its_clients_away_until_it_has_room() {
     skip::unless!(skip::mounts());
     let mut cluster = Cluster::start_on(3, Some(4 * VOLUME_MIB)).await.patient();
-    let (full, client) = (cluster.leader().await, cluster.client());
-    let (addr, ballast) = (cluster.nodes[full].rpc_addr.clone(), ballast_of(&cluster, full));
+    let full = cluster.leader().await;
+    let client = cluster.client();
+    let addr = cluster.nodes[full].rpc_addr.clone();
+    let ballast = ballast_of(&cluster, full);
     fs::write(&ballast, vec![1; (3 * VOLUME_MIB as usize + 20) << 20]).expect("it has room");
     client.set("deleted", "").await.expect("it serves");
     for _ in 0..200 {

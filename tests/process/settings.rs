@@ -24,7 +24,8 @@ struct Server {
 
 impl Server {
     async fn start(flags: &str) -> Server {
-        let (machine, ports) = (Machine::new(), free_ports(3));
+        let machine = Machine::new();
+        let ports = free_ports(3);
         let [port, peer, metrics] = ports[..] else { panic!("three ports") };
         let process = machine.serve(&format!(
             "--bootstrap --data-dir data --rpc-port {port} --bind-addr 127.0.0.1:{peer} --metrics-port {metrics} {flags}"
@@ -120,8 +121,8 @@ async fn idle_watches_are_notified_and_idle_tokens_end() {
     let server = Server::start(flags).await;
     let request =
         json!({ "create_request": { "key": "YQ==", "progress_notify": true } }).to_string();
-    let (mut watch, mut received) =
-        (server.begin("POST /v3/watch HTTP/1.0", &request, request.len()), Vec::new());
+    let mut watch = server.begin("POST /v3/watch HTTP/1.0", &request, request.len());
+    let mut received = Vec::new();
     while String::from_utf8_lossy(&received).matches("result").count() < 3 {
         let mut buffer = [0; 1024];
         let read = watch.read(&mut buffer).expect("a notification comes");

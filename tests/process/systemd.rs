@@ -124,7 +124,8 @@ fn the_packaged_units_have_a_read_only_tmp_and_turn_forbidden_calls_into_errors(
 async fn the_advice_for_a_private_tmp_keeps_the_data() {
     skip::unless!(skip::mounts());
     let mut cluster = one_node("");
-    let (node, top) = (&cluster.nodes[0], cluster.directory().to_owned());
+    let node = &cluster.nodes[0];
+    let top = cluster.directory().to_owned();
     let (tmp, private) = (top.join("tmp"), top.join("tmp/systemd-private-1-kv.service-a"));
     fs::create_dir_all(&private).expect("the test's directory is writable");
     let mounts = r#"mount --bind "$DIR"/systemd-private-* "$DIR""#;
@@ -148,7 +149,8 @@ async fn the_advice_for_a_private_tmp_keeps_the_data() {
 async fn a_read_only_directory_is_named_with_the_option_of_the_unit() {
     skip::unless!(skip::mounts());
     let cluster = one_node("");
-    let (node, logs) = (&cluster.nodes[0], cluster.directory().join("logs"));
+    let node = &cluster.nodes[0];
+    let logs = cluster.directory().join("logs");
     let audited = format!("serve --audit-log {}/audit.log", logs.display());
 
     // The first start with the audit log leaves a lock file, which the last start opens.
@@ -165,7 +167,8 @@ async fn a_read_only_directory_is_named_with_the_option_of_the_unit() {
 async fn servers_logins_and_an_archiver_work_under_the_usual_filter() {
     for shards in [1, 4, 0] {
         let cluster = one_node(auth::SETTINGS);
-        let (node, top) = (&cluster.nodes[0], cluster.directory());
+        let node = &cluster.nodes[0];
+        let top = cluster.directory();
         let mut serve = command(&format!("serve --shards={shards}"), node);
         let server = start_filtered(&HARDENED, &mut serve, &node.log);
         put(node).await;
@@ -262,7 +265,8 @@ async fn each_line_for_the_journal_has_its_level() {
 #[tokio::test]
 async fn the_cause_of_a_failure_is_an_error_only_in_the_journal() {
     let cluster = one_node("log-level: error\n");
-    let (node, top) = (&cluster.nodes[0], cluster.directory());
+    let node = &cluster.nodes[0];
+    let top = cluster.directory();
     let _port = std::net::TcpListener::bind(&node.rpc_addr).expect("the port was free");
     fs::write(top.join("file"), "").expect("the test's directory is writable");
 
@@ -278,7 +282,8 @@ async fn the_cause_of_a_failure_is_an_error_only_in_the_journal() {
             ends_with(code, start(with_journal(&mut command, journal).current_dir(top), &node.log))
                 .await
         };
-        let (plain, marked) = (run(&top.join("elsewhere")).await, run(&node.log).await);
+        let plain = run(&top.join("elsewhere")).await;
+        let marked = run(&node.log).await;
 
         assert!(plain.lines().count() >= least_lines && !plain.contains("<3>"), "{line}: {plain}");
         assert_eq!(marked, String::from_iter(plain.lines().map(|it| format!("<3>{it}\n"))));
@@ -288,9 +293,11 @@ async fn the_cause_of_a_failure_is_an_error_only_in_the_journal() {
 #[tokio::test]
 async fn a_log_that_the_server_redirects_gets_no_prefix() {
     let cluster = one_node("");
-    let (node, top) = (&cluster.nodes[0], cluster.directory());
+    let node = &cluster.nodes[0];
+    let top = cluster.directory();
     let _port = std::net::TcpListener::bind(&node.rpc_addr).expect("the port was free");
-    let (clients, peers) = (&node.rpc_addr, &node.gossip_addr);
+    let clients = &node.rpc_addr;
+    let peers = &node.gossip_addr;
     let mut etcd = Command::new(mokv());
     etcd.args(["etcd", "--log-outputs=file", &format!("--listen-client-urls=http://{clients}")]);
     etcd.arg(format!("--listen-peer-urls=http://{peers}")).current_dir(top);
@@ -304,7 +311,8 @@ async fn a_log_that_the_server_redirects_gets_no_prefix() {
 #[tokio::test]
 async fn the_warnings_of_an_archiver_are_warnings_in_the_journal() {
     let mut cluster = one_node("");
-    let (top, addr) = (cluster.directory().to_owned(), cluster.nodes[0].rpc_addr.clone());
+    let top = cluster.directory().to_owned();
+    let addr = cluster.nodes[0].rpc_addr.clone();
     let log = top.join("archiver.log");
     let mut archive =
         command(&format!("archive run archive --endpoints {addr}"), &cluster.nodes[0]);

@@ -162,7 +162,8 @@ async fn a_trusted_client_certificate_admits_only_itself_and_both_ports_log_the_
     let cluster = cluster.grow(1).await;
     cluster.client().set("key", "value").await.expect("alice is trusted");
 
-    let (node, tls) = (&cluster.nodes[0], showing(&issued.expect("it signs"), &forged));
+    let node = &cluster.nodes[0];
+    let tls = showing(&issued.expect("it signs"), &forged);
     for (addr, line) in [(&node.rpc_addr, "was closed"), (&node.gossip_addr, "of a peer")] {
         let options = Options { discover: false, tls: tls.clone(), ..Options::default() };
         let client = Client::new([addr], options).expect("valid");

@@ -131,7 +131,8 @@ async fn each_start_logs_the_line_that_the_script_of_bitnami_waits_for() {
 async fn commands_follow_the_variables_of_etcd_and_name_a_lost_majority() {
     let mut site = Site::found("ab", "").await;
     site.until_voters("ab").await;
-    let (addr, remedy) = (site.addr('a'), "--force-new-cluster");
+    let addr = site.addr('a');
+    let remedy = "--force-new-cluster";
     let with = async |name: &str, line: &str| {
         cli::run(cli::command(line).env(name, format!("http://{addr}")), b"").await
     };

@@ -113,7 +113,8 @@ async fn a_revision_is_reverted_after_a_question_and_later_writes_stay() -> Outc
     let site = Site::start().await;
     let leases = site.fill().await?;
     let mistake = site.err(leases[1]).await?;
-    let (undo, before) = (format!("undo --prefix a/ --revision {mistake}"), site.keys().await);
+    let undo = format!("undo --prefix a/ --revision {mistake}");
+    let before = site.keys().await;
     let listed = site.run("undo --list --prefix a/").await.ok();
     assert!(listed.contains(&format!("\n{mistake}\t2 puts\t5 deletes\ta/added\n")), "{listed}");
     assert_eq!(site.run(&format!("{undo} --dry-run --yes")).await.ok(), PLAN);
@@ -276,8 +277,8 @@ async fn each_write_compares_and_a_failed_undo_is_repeated() -> Outcome {
     // An interrupted undo leaves some keys done.
     site.run(&format!("undo --prefix a/0 --to {base} -y")).await.says(0, "put back 100 keys");
 
-    let (undo, client) =
-        (site.planned(&format!("{line} --overwrite")).await?, site.cluster.client());
+    let undo = site.planned(&format!("{line} --overwrite")).await?;
+    let client = site.cluster.client();
     client.set("a/150", "meanwhile").await?;
     client.revoke(lease).await?;
     let (code, errors) = agree(undo).await?;
@@ -339,7 +340,8 @@ async fn a_revision_without_a_change_is_an_error() {
     use mokv::types::{ClusterId, Format, HistoryStart, Revision, SnapshotMeta};
 
     let cluster = Cluster::start(1).await;
-    let (addr, path) = (&cluster.nodes[0].rpc_addr, cluster.directory().join("gap.mokv"));
+    let addr = &cluster.nodes[0].rpc_addr;
+    let path = cluster.directory().join("gap.mokv");
     let mut store = mokv::store::Store::new(0, false, 1);
     store
         .restore(Revision(5), Some(HistoryStart { format: Format::LATEST, revision: Revision(0) }));

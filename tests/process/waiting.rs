@@ -89,8 +89,8 @@ async fn grpc_clients_wait_on_one_connection_through_a_restore_while_mokv_and_pr
         socket.set_read_timeout(Some(READY_LIMIT)).expect("the time is not zero");
         socket
     };
-    let (mut plain, mut secure) =
-        (connect().await, StreamOwned::new(like_go(&authority), connect().await));
+    let mut plain = connect().await;
+    let mut secure = StreamOwned::new(like_go(&authority), connect().await);
     plain.write_all(PREFACE).expect("it is open");
     secure.conn.write_tls(&mut secure.sock).expect("it is open");
 

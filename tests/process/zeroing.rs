@@ -39,7 +39,8 @@ async fn the_next_segment_is_ready_before_a_bulk_load_has_filled_the_present_one
     // The load passes the end of the first segment.
     let mut writers = JoinSet::new();
     for writer in 0..WRITERS {
-        let (client, value) = (cluster.client(), Bytes::from(vec![7; VALUE_BYTES]));
+        let client = cluster.client();
+        let value = Bytes::from(vec![7; VALUE_BYTES]);
         writers.spawn(async move {
             for _ in 0..SEGMENT_BYTES as usize / VALUE_BYTES / WRITERS + 2 {
                 client.set(format!("key/{writer}"), value.clone()).await.expect("it is written");
@@ -48,7 +49,8 @@ async fn the_next_segment_is_ready_before_a_bulk_load_has_filled_the_present_one
     }
     writers.join_all().await;
 
-    let (mut logged_bytes, mut zeroed_bytes) = (0, 0);
+    let mut logged_bytes = 0;
+    let mut zeroed_bytes = 0;
     let trace = fs::read_to_string(&trace).expect("it is text");
     for line in trace.lines().skip(earlier_lines) {
         let (count, path) = line.split_once(' ').expect("a size and a path");

@@ -25,7 +25,8 @@ const ORPHAN_LIMIT: Duration = Duration::from_secs(15);
 async fn dev_survives_the_loss_of_any_node_and_keeps_its_data_between_runs() {
     let turn = Cluster::empty();
     let directory = turn.directory().join("dev");
-    let (clients, metrics) = (free_ports(SPAN)[0], free_ports(SPAN)[0]);
+    let clients = free_ports(SPAN)[0];
+    let metrics = free_ports(SPAN)[0];
     let endpoints: Vec<String> =
         (0..3).map(|number| format!("127.0.0.1:{}", clients + 10 * number)).collect();
     let log = turn.directory().join("dev.log");
@@ -71,7 +72,8 @@ async fn dev_survives_the_loss_of_any_node_and_keeps_its_data_between_runs() {
 async fn dev_with_tls_serves_those_who_trust_its_authority() {
     let turn = Cluster::empty();
     let directory = turn.directory().join("dev");
-    let (clients, metrics) = (free_ports(SPAN)[0], free_ports(SPAN)[0]);
+    let clients = free_ports(SPAN)[0];
+    let metrics = free_ports(SPAN)[0];
     let mut command = std::process::Command::new(mokv());
     command.args(["dev", "--tls", "--nodes", "1", "--data-dir"]).arg(&directory);
     command.args(["--base-port", &clients.to_string()]);

@@ -52,7 +52,8 @@ fn a_second_cluster_does_not_wait_for_the_first_of_the_same_test() {
 #[test]
 #[ignore = "runs in a process without other tests, which the test above starts"]
 fn create_two_clusters() {
-    let (first, second) = (Cluster::empty(), Cluster::empty());
+    let first = Cluster::empty();
+    let second = Cluster::empty();
     assert_ne!(first.directory(), second.directory());
 }
 

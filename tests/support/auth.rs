@@ -83,7 +83,8 @@ pub async fn add_users(addr: &str) {
 pub fn calls_that_add_users() -> Vec<(Method, Vec<u8>)> {
     let role = pb::AuthRoleAddRequest { name: "app".into() };
     let mut calls = vec![(Method::RoleAdd, role.encode_to_vec())];
-    let (key, range_end) = ("app/".into(), "app0".into());
+    let key = "app/".into();
+    let range_end = "app0".into();
     let perm = Some(Permission { perm_type: Type::Readwrite.into(), key, range_end });
     let grant = pb::AuthRoleGrantPermissionRequest { name: "app".into(), perm };
     calls.push((Method::RoleGrantPermission, grant.encode_to_vec()));

@@ -35,7 +35,8 @@ pub fn revision_by_clock() -> u64 {
 
 /// Returns all keys as they were at a revision, or are now if it is 0.
 pub async fn all(client: &Client, revision: i64) -> Vec<KeyValue> {
-    let (key, range_end) = (Bytes::from_static(&[0]), Bytes::from_static(&[0]));
+    let key = Bytes::from_static(&[0]);
+    let range_end = Bytes::from_static(&[0]);
     let request = RangeRequest { key, range_end, revision, ..RangeRequest::default() };
     client.range(request).await.expect("the revision is kept").kvs
 }
@@ -57,7 +58,8 @@ pub async fn restore(site: &mut Site, name: char, file: &str, flags: &str) {
 
 /// Watches the key `k` from a revision, and writes it. Returns the revision of the first event.
 pub async fn first_watched_write(cluster: &Cluster, from: u64) -> u64 {
-    let (client, start_revision) = (cluster.client(), from.cast_signed());
+    let client = cluster.client();
+    let start_revision = from.cast_signed();
     let request = WatchCreateRequest { key: "k".into(), start_revision, ..Default::default() };
     let mut watch = client.watch(request).await.expect("the cluster serves");
     client.set("k", "watched").await.expect("the cluster serves");

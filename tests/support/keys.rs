@@ -50,7 +50,8 @@ pub async fn write_all(client: &Client, keys: u64) -> usize {
 /// Writes keys in one transaction until it is acknowledged. Returns the number of repetitions.
 async fn write_until_acknowledged(client: &Client, keys: Range<u64>) -> usize {
     let put = |i| {
-        let (key, value) = (key(i).into(), value_of(i).into());
+        let key = key(i).into();
+        let value = value_of(i).into();
         let put = PutRequest { key, value, ..PutRequest::default() };
         RequestOp { request: Some(Request::RequestPut(put)) }
     };
@@ -68,7 +69,8 @@ async fn write_until_acknowledged(client: &Client, keys: Range<u64>) -> usize {
 
 /// Deletes all keys in one transaction. Returns their number.
 pub async fn delete_all(client: &Client) -> u64 {
-    let (key, range_end) = (Bytes::from_static(&[0]), Bytes::from_static(&[0]));
+    let key = Bytes::from_static(&[0]);
+    let range_end = Bytes::from_static(&[0]);
     let delete = DeleteRangeRequest { key, range_end, prev_kv: false };
     let success = vec![RequestOp { request: Some(Request::RequestDeleteRange(delete)) }];
     let request = TxnRequest { success, ..TxnRequest::default() };

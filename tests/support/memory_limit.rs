@@ -53,9 +53,11 @@ pub async fn write_some(
 ) -> u64 {
     let mut writers = JoinSet::new();
     for writer in 0..WRITERS {
-        let (client, value) = (cluster.client(), Bytes::from(vec![b'v'; value_bytes as usize]));
+        let client = cluster.client();
+        let value = Bytes::from(vec![b'v'; value_bytes as usize]);
         let put = move |number| {
-            let (key, value) = (key(number).into(), value.clone());
+            let key = key(number).into();
+            let value = value.clone();
             Request::RequestPut(PutRequest { key, value, ..PutRequest::default() })
         };
         writers.spawn(async move {

@@ -39,7 +39,8 @@ pub async fn until_exit(process: &mut Process, limit: Duration) -> ExitStatus {
         if let Some(status) = process.exit_status() {
             return status;
         }
-        let (id, output) = (process.id(), process.output());
+        let id = process.id();
+        let output = process.output();
         assert!(Instant::now() < end, "process {id} still runs after {limit:?}:\n{output}");
         tokio::time::sleep(INTERVAL).await;
     }

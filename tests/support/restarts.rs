@@ -79,7 +79,8 @@ async fn call_until_closed(addr: String, served: Arc<AtomicUsize>) {
                 if number == 0 { Method::Put } else { [Method::Range, Method::Get][number % 2] };
             let body = grpc::framed(&key.encode_to_vec());
             let call = Call { path: method.path(), headers: &[], body };
-            let (sender, addr) = (sender.clone(), addr.clone());
+            let sender = sender.clone();
+            let addr = addr.clone();
             calls.spawn(async move { grpc::exchange(sender, &addr, &call).await });
         }
         let answers = timeout(BURST_LIMIT, calls.join_all()).await.expect("no call is stranded");
@@ -116,7 +117,9 @@ pub fn keys_below(prefix: &str) -> Vec<String> {
 pub async fn set_all(client: &Client, keys: &[String], value: &str) {
     let mut sets = JoinSet::new();
     for key in keys {
-        let (client, key, value) = (client.clone(), key.clone(), value.to_owned());
+        let client = client.clone();
+        let key = key.clone();
+        let value = value.to_owned();
         sets.spawn(async move { client.set(key, value).await.expect("the client may write") });
     }
     sets.join_all().await;

@@ -14,7 +14,8 @@ const RECOVERY_LIMIT: Duration = Duration::from_secs(30);
 
 /// Sets keys from `first` on until a value is refused for lack of `what`, and returns that key.
 pub async fn fill(client: &Client, first: u64, what: &str) -> u64 {
-    let (mut key, mut failures) = (first, 0);
+    let mut key = first;
+    let mut failures = 0;
     loop {
         match client.set(key.to_string(), vec![0; VALUE_BYTES]).await {
             Ok(_) => key += 1,

@@ -57,7 +57,8 @@ impl Site {
         self.servers.remove(&name);
         let members =
             Vec::from_iter(members.chars().map(|it| format!("{it}={}", url(it)))).join(",");
-        let (addr, url) = (self.addr(name), url(name));
+        let addr = self.addr(name);
+        let url = url(name);
         let flags = format!(
             "--listen-client-urls http://{addr} --listen-peer-urls {url} --initial-cluster {members} {flags}"
         );

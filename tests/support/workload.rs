@@ -65,7 +65,9 @@ impl Writers {
     ) -> Writers {
         let stopping = Arc::new(AtomicBool::new(false));
         let tasks = (0..count).map(|writer| {
-            let (ledger, client, stopping) = (ledger.clone(), client.clone(), stopping.clone());
+            let ledger = ledger.clone();
+            let client = client.clone();
+            let stopping = stopping.clone();
             let prefix = format!("{label}-{writer}");
             let mut keys = (0u64..).map(move |number| format!("{prefix}-{number}"));
             tokio::spawn(async move {
@@ -134,7 +136,9 @@ pub async fn verify(ledger: &Mutex<Ledger>, cluster: &Cluster) {
     // it.
     let held = std::mem::take(&mut *ledger.lock().expect("nobody panics with the ledger"));
     held.verify(cluster).await;
-    let (acked, unknown, refused) = (held.acked.len(), held.unknown.len(), held.refused.len());
+    let acked = held.acked.len();
+    let unknown = held.unknown.len();
+    let refused = held.refused.len();
     println!(
         "{acked} writes acknowledged, {unknown} unknown, {refused} refused: all as they should"
     );

@@ -299,7 +299,8 @@ fn only_the_node_implements_the_replica() {
 
 #[test]
 fn the_types_of_rpc_have_distinct_names() {
-    let (mut known, mut faults) = (BTreeMap::new(), Vec::new());
+    let mut known = BTreeMap::new();
+    let mut faults = Vec::new();
     for source in Source::all().iter().filter(|source| source.is_within("src/rpc")) {
         for (number, line) in source.code_lines() {
             let declared = ["struct ", "enum ", "trait "].iter().find_map(|it| line.split_once(it));
@@ -420,7 +421,8 @@ fn the_files_that_comments_name_exist() {
         is_file && !word.contains("://") && !word.starts_with("target/")
     };
 
-    let (mut count, mut faults) = (0, Vec::new());
+    let mut count = 0;
+    let mut faults = Vec::new();
     for source in Source::all() {
         for (number, comment) in source.comments() {
             let words = comment.split(is_separator).map(|word| word.trim_matches(['.', '/', ':']));

@@ -20,7 +20,8 @@ pub(crate) struct Source {
 impl Source {
     /// Returns all Rust files of the project, sorted by path.
     pub(crate) fn all() -> Vec<Source> {
-        let (root, mut paths) = (root(), Vec::new());
+        let root = root();
+        let mut paths = Vec::new();
         for top in ["src", "client", "sim", "tests", "benches", "build.rs"] {
             collect_files(&root.join(top), &mut paths);
         }
@@ -169,7 +170,9 @@ pub(crate) fn modules_named<'a>(
 
 /// Returns the first words of the members of `a, b::c, d::{e, f}}`.
 fn group_members(group: &str) -> Vec<&str> {
-    let (mut members, mut depth, mut start) = (Vec::new(), 0, 0);
+    let mut members = Vec::new();
+    let mut depth = 0;
+    let mut start = 0;
     for (at, c) in group.char_indices() {
         match c {
             '{' => depth += 1,

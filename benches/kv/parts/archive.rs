@@ -54,7 +54,8 @@ impl Archiver {
         store::empty_directory(&store.data.join("volume"))?;
         symlink("volume", store.data.join("mount"))?;
 
-        let (link, addr) = (store.data.join("mount"), format!("127.0.0.1:{}", free_ports(1)[0]));
+        let link = store.data.join("mount");
+        let addr = format!("127.0.0.1:{}", free_ports(1)[0]);
         let mut command = Command::new(binary::mokv());
         command.args(["archive", "run", "--metrics-addr", &addr, "--endpoints", endpoints]);
         command.arg(format!("--retention={}ms", retention.as_millis())).arg(link.join("archive"));
@@ -98,9 +99,12 @@ impl Archiver {
 
     /// Puts for at least `duration`, and until `bases` more are stored. Returns the figures of `HEADER`.
     fn measure(&self, store: &Store, duration: Duration, bases: f64) -> Result<[f64; 7]> {
-        let (endpoints, [bases_before]) = (store.endpoints()?, self.read(["bases_total"])?);
+        let endpoints = store.endpoints()?;
+        let [bases_before] = self.read(["bases_total"])?;
         let cpu = || Result::Ok([store.cpu()?, store::cpu_of(self.process.id())?]);
-        let (before, began, mut most_lag) = (cpu()?, Instant::now(), 0.0_f64);
+        let before = cpu()?;
+        let began = Instant::now();
+        let mut most_lag = 0.0_f64;
         let end = async {
             loop {
                 tokio::time::sleep(POLL_INTERVAL).await;
@@ -113,7 +117,8 @@ impl Archiver {
         };
         let puts = Load::new(Workload::Put, 24, 1).open_loop(&endpoints, PUTS_PER_SECOND, end);
         let mut latencies = load::block_on(duration + LIMIT, puts)?;
-        let (after, elapsed) = (cpu()?, began.elapsed());
+        let after = cpu()?;
+        let elapsed = began.elapsed();
         let [members, own] =
             [0, 1].map(|at| (after[at] - before[at]).div_duration_f64(elapsed) * 100.0);
         let peak_mib = self.peak_mib()?;
@@ -136,9 +141,11 @@ const FIGURES: [&str; 7] = [
 ];
 
 fn run(bench: &mut Bench<'_>, rows: &[String]) -> Result<()> {
-    let (count, mut lines) = (bench.options.keys.map_or(100_000, usize::from), Vec::new());
+    let count = bench.options.keys.map_or(100_000, usize::from);
+    let mut lines = Vec::new();
     for row in rows.iter().filter(|row| [SMALL, LARGE, OUTAGE].contains(&row.as_str())) {
-        let (store, length) = (bench.start(MOKV, &[], false)?, LOAD * bench.duration);
+        let store = bench.start(MOKV, &[], false)?;
+        let length = LOAD * bench.duration;
         let count = if row == LARGE { 10 * count } else { count };
         fill(&store, count)?;
         // A base is due after half of the retention, so each load includes one.
@@ -182,7 +189,8 @@ fn run(bench: &mut Bench<'_>, rows: &[String]) -> Result<()> {
 
 /// Writes `count` keys with random values, apart from those of the load.
 fn fill(store: &Store, count: usize) -> Result<()> {
-    let (mut keys, mut prng) = (0..count, Prng::new(1));
+    let mut keys = 0..count;
+    let mut prng = Prng::new(1);
     let next = |_, _: Option<&[u8]>| {
         let value = (0..VALUE_BYTES / 8).flat_map(|_| prng.next_u64().to_le_bytes()).collect();
         let put = keys::put(keys::KEYS + keys.next()?);
@@ -194,16 +202,20 @@ fn fill(store: &Store, count: usize) -> Result<()> {
 
 /// Archives at least `count` puts, and restores a quarter, half and all of them from the empty base.
 fn replay(bench: &mut Bench<'_>, count: usize) -> Result<()> {
-    let (store, rate) = (bench.start(MOKV, &[], false)?, 4.0 * PUTS_PER_SECOND);
+    let store = bench.start(MOKV, &[], false)?;
+    let rate = 4.0 * PUTS_PER_SECOND;
     let archiver = Archiver::start(&store, &store.members.join(","), LIMIT * 100)?;
-    let (length, endpoints) = (Duration::from_secs_f64(count as f64 / rate), store.endpoints()?);
+    let length = Duration::from_secs_f64(count as f64 / rate);
+    let endpoints = store.endpoints()?;
     let end = async {
         tokio::time::sleep(length).await;
         Ok(())
     };
     load::block_on(length, Load::new(Workload::Put, 24, 1).open_loop(&endpoints, rate, end))?;
-    let (last, archive) = (archiver.catch_up(&store)?, archiver.link.join("archive"));
-    let (data, restored) = (store.data.clone(), store.data.join("restored"));
+    let last = archiver.catch_up(&store)?;
+    let archive = archiver.link.join("archive");
+    let data = store.data.clone();
+    let restored = store.data.join("restored");
     drop((archiver, store));
     let mut bases = Vec::from_iter(fs::read_dir(archive.join("timeline-1/base"))?.flatten());
     bases.sort_by_key(fs::DirEntry::file_name);

@@ -83,7 +83,8 @@ fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
     let lines = Vec::from_iter(
         rows.iter().map(|(row, _)| vec![(*row).to_owned(), cell(bench.medians(row, "trips"))]),
     );
-    let (leases, legend) = (keys / KEYS_PER_LEASE, programs.join(" / "));
+    let leases = keys / KEYS_PER_LEASE;
+    let legend = programs.join(" / ");
     let title = format!("Round trips in sequence, with {keys} keys or {leases} leases, {legend}:");
     bench.report.table(&title, "row | round trips", &lines);
     Ok(())
@@ -176,8 +177,8 @@ fn apply(scene: &Scene<'_>) -> Result<String> {
         )
     };
     let user = |n| format!("  u{n}: {{password-file: password, roles: [r{n}]}}\n");
-    let (roles, users) =
-        (String::from_iter((0..USERS).map(role)), String::from_iter((0..USERS).map(user)));
+    let roles = String::from_iter((0..USERS).map(role));
+    let users = String::from_iter((0..USERS).map(user));
     let policy = format!(
         "enabled: true\nroles:\n{roles}users:\n  root: {{password-file: password}}\n{users}"
     );

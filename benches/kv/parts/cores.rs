@@ -50,8 +50,8 @@ fn run(bench: &mut Bench<'_>, _: &[String]) -> Result<()> {
         let ratio = rates[1] / rates[0];
         vec![row.to_owned(), cell(rates), number(ratio)]
     };
-    let (title, lines) =
-        ("With TLS and access control, and 40% of a core for each executor:", rows.map(line));
+    let title = "With TLS and access control, and 40% of a core for each executor:";
+    let lines = rows.map(line);
     bench.report.table(title, "a second | one executor / two | ratio", &lines);
     Ok(())
 }

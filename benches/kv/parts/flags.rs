@@ -62,7 +62,8 @@ impl Row {
 
     /// Returns the end of the name that selects the row, and its title.
     fn names(self) -> (String, String) {
-        let (call, load) = (if self.load.workload == Put { "put" } else { "get" }, self.load);
+        let call = if self.load.workload == Put { "put" } else { "get" };
+        let load = self.load;
         match self.rate {
             Some(rate) => (format!("{call}-{rate}"), format!("{call} at {rate}/s")),
             None => (format!("{call}-{load}"), format!("{call} {load}")),

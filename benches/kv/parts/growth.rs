@@ -126,7 +126,9 @@ fn restart_valkey(bench: &mut Bench<'_>, row: &str, count: usize) -> Result<()> 
 
 /// Reads the first page of all keys, creates further keys, and reads later pages from the members in turn.
 fn measure_pages(bench: &mut Bench<'_>, row: &str, store: &Store) -> Result<()> {
-    let (key, range_end, limit) = ("/registry/".into(), "/registry0".into(), PAGE_KEYS as i64);
+    let key = "/registry/".into();
+    let range_end = "/registry0".into();
+    let limit = PAGE_KEYS as i64;
     let mut request = RangeRequest { key, range_end, limit, ..RangeRequest::default() };
     let (first_ms, counts) = read_pages(store, &mut request, 1)?;
     let count = counts[0];
@@ -161,7 +163,8 @@ fn read_pages(
             connections.push(Connection::open(&endpoint, RANGE).await?);
         }
 
-        let (before, mut counts) = (store.cpu()?, Vec::new());
+        let before = store.cpu()?;
+        let mut counts = Vec::new();
         for member in (0..connections.len()).cycle().take(pages) {
             let response = connections[member].call(&request.encode_to_vec()).await?;
             let RangeResponse { header, kvs, count, .. } = RangeResponse::decode(&response[..])?;

@@ -121,7 +121,9 @@ fn probe(bench: &Bench<'_>, name: &'static str, nodes: usize, duration: Duration
     let create = |kind: Kind| load::block_on(duration, kind.create(&store.leader, nodes));
     let revisions = KINDS.into_iter().map(create).collect::<Result<Vec<_>>>()?;
     store.settle()?;
-    let (began, endpoints, cpu) = (Instant::now(), store.endpoints()?, store.cpu()?);
+    let began = Instant::now();
+    let endpoints = store.endpoints()?;
+    let cpu = store.cpu()?;
     let mut tasks: Vec<Task> = vec![Box::pin(compact(endpoints[0].clone(), began, duration))];
     let gets = Rc::<RefCell<_>>::default();
     for (kind, revisions) in KINDS.into_iter().zip(revisions) {
@@ -160,7 +162,9 @@ impl Kind {
 
     /// Creates the objects, and returns their revisions.
     async fn create(self, member: &str, nodes: usize) -> Result<Vec<Cell<i64>>> {
-        let (revisions, mut callers, mut rest) = (vec![Cell::new(0); nodes], [0; 256], 0..nodes);
+        let revisions = vec![Cell::new(0); nodes];
+        let mut callers = [0; 256];
+        let mut rest = 0..nodes;
         http2::call(member, TXN, callers.len(), |caller, response| {
             if let Some(response) = response {
                 revisions[callers[caller]].set(written(response).ok()?);
@@ -185,8 +189,8 @@ impl Objects {
     /// Makes an API server's share of the writes, each at its time. Returns their latencies.
     async fn write(self: Rc<Self>, member: Endpoint, number: usize) -> Result<Vec<Duration>> {
         let mut connection = Connection::open(&member, TXN).await?;
-        let (mut writes, mut times) =
-            ((number as u64..self.writes()).step_by(API_SERVERS).peekable(), Vec::new());
+        let mut writes = (number as u64..self.writes()).step_by(API_SERVERS).peekable();
+        let mut times = Vec::new();
         let node = |write: u64| write as usize % self.revisions.len();
         loop {
             while connection.backlog() < MAX_BACKLOG
@@ -283,8 +287,8 @@ impl Objects {
             // A connection that is left alone would not answer the server's pings.
             let mut connection = Connection::open(&member, RANGE).await?;
             let (key, range_end) = self.kind.range();
-            let (mut request, mut listed) =
-                (RangeRequest { key, range_end, limit: PAGE_KEYS, ..<_>::default() }, 0);
+            let mut request = RangeRequest { key, range_end, limit: PAGE_KEYS, ..<_>::default() };
+            let mut listed = 0;
             while listed < self.revisions.len() {
                 let page = RangeResponse::decode(Bytes::from(
                     connection.call(&request.encode_to_vec()).await?,

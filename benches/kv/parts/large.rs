@@ -52,7 +52,8 @@ pub(super) struct CatchUp {
 
 impl fmt::Display for Data {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (keys, mb) = (number(self.load.keys as f64), number(self.bytes / 1e6));
+        let keys = number(self.load.keys as f64);
+        let mb = number(self.bytes / 1e6);
         let size = match self.load.workload {
             Workload::Put => return write!(f, "{keys} small keys in random order"),
             Workload::MixedPut => "300 bytes to 20 KiB",
@@ -66,8 +67,8 @@ impl Data {
     /// Returns a million small keys.
     pub(super) fn small(bench: &Bench<'_>, part: &str) -> Data {
         let keys = bench.options.keys.map_or(1_000_000, usize::from);
-        let (row, load) =
-            (format!("{part}-small"), Load { keys, ..Load::new(Workload::Put, 3, 0) });
+        let row = format!("{part}-small");
+        let load = Load { keys, ..Load::new(Workload::Put, 3, 0) };
         Data { row, load, history: 0, bytes: (keys * keys::PAYLOAD_BYTES) as f64 }
     }
 
@@ -80,7 +81,9 @@ impl Data {
         let disk = rustix::fs::statvfs(&bench.data)?;
         if disk.f_bavail * disk.f_frsize < needed {
             let [needed, free] = [needed, disk.f_bavail * disk.f_frsize].map(|it| it as f64 / 1e9);
-            let (needed, free, path) = (number(needed), number(free), bench.data.display());
+            let needed = number(needed);
+            let free = number(free);
+            let path = bench.data.display();
             return Err(
                 format!("{path} needs {needed} GB, and has {free}; give smaller --sizes").into()
             );
@@ -103,7 +106,8 @@ impl Data {
 
     /// Starts a store, and puts the values as fast as it takes them.
     pub(super) fn start(&self, bench: &mut Bench<'_>, name: &'static str) -> Result<Store> {
-        let (store, began) = (bench.start(name, &[], false)?, Instant::now());
+        let store = bench.start(name, &[], false)?;
+        let began = Instant::now();
         self.fill(&store.leader)?;
         bench.report.record(&self.row, name, &[("fill_s", began.elapsed().as_secs_f64())]);
         Ok(store)
@@ -127,7 +131,8 @@ impl Data {
 
     /// Measures the memory of the members, the restart of each, and the catch-up of an empty one.
     pub(super) fn recover(&self, bench: &mut Bench<'_>, mut store: Store) -> Result<()> {
-        let (name, members) = (store.name, store.servers.len());
+        let name = store.name;
+        let members = store.servers.len();
         let resident = store.memory()? as f64 / members as f64 / self.bytes;
         bench.report.record(&self.row, name, &[("resident_bytes_a_byte", resident)]);
         // Each member is at another point between two snapshots.
@@ -157,7 +162,8 @@ impl Data {
         store.leader = store.wait_for_leader()?;
         // Without its data, the first member of mökv would create a cluster.
         let at = if store.leader_index()? == 1 { 2 } else { 1 };
-        let (member, mut others) = (Endpoint::plain(&store.members[at]), store.endpoints()?);
+        let member = Endpoint::plain(&store.members[at]);
+        let mut others = store.endpoints()?;
         others.retain(|it| it.addr != member.addr);
         store.servers[at].kill();
         fs::remove_dir_all(store.servers[at].directory())?;
@@ -166,10 +172,12 @@ impl Data {
         if store.name == ETCD {
             etcd::add_again(store, at)?;
         }
-        let (server, began, mut seconds) = (&mut store.servers[at], Instant::now(), 0.0);
+        let server = &mut store.servers[at];
+        let began = Instant::now();
+        let mut seconds = 0.0;
         server.start()?;
-        let (request, bytes) =
-            (store::request(&[&keys::name(0)]), self.load.workload.value(0).len());
+        let request = store::request(&[&keys::name(0)]);
+        let bytes = self.load.workload.value(0).len();
         let get = async || Connection::open(&member, RANGE).await?.call(&request).await;
         let end = async {
             loop {

@@ -30,7 +30,8 @@ fn run(bench: &mut Bench<'_>, rows: &[String]) -> Result<()> {
     let large = Data::select(bench, PART.name, &[100_000_000, 1_000_000_000])?;
     let large = large.into_iter().filter(|_| has_large).map(|data| (data, false));
     let small = has_small.then(|| (Data::small(bench, PART.name), true));
-    let (mut lines, mut names) = (Vec::new(), bench.measured());
+    let mut lines = Vec::new();
+    let mut names = bench.measured();
     names.retain(|name| *name != ETCD);
     for (data, is_compacted) in large.chain(small) {
         for name in bench.turns(&names) {
@@ -86,7 +87,8 @@ fn migrate(mut store: Store, program: &OsStr) -> Result<[Duration; 5]> {
         server.start()?;
     }
     let next = store::retry(|| put(&store.leader))?;
-    let (freeze, start) = (frozen - last_write, stopped.elapsed());
+    let freeze = frozen - last_write;
+    let start = stopped.elapsed();
     for member in &store.members {
         if next <= revision || store.wait_for_value(member, &keys::name(0))? != value {
             return Err(format!("{member} lacks writes of etcd").into());
@@ -97,7 +99,8 @@ fn migrate(mut store: Store, program: &OsStr) -> Result<[Duration; 5]> {
 
 /// Freezes etcd while a client writes. Returns the time and the revision of the last acknowledged put.
 fn freeze(store: &Store) -> Result<(Instant, i64)> {
-    let (leader, is_done) = (&store.leader, AtomicBool::new(false));
+    let leader = &store.leader;
+    let is_done = AtomicBool::new(false);
     let mut last = (Instant::now(), put(leader)?);
     let output = thread::scope(|scope| {
         scope.spawn(|| {

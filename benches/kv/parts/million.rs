@@ -89,10 +89,12 @@ fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
 
 /// Finds the saturated rate, and puts at half of it until every member has taken a snapshot.
 fn measure_tail(bench: &mut Bench<'_>, store: &mut Store, keys: usize) -> Result<()> {
-    let (load, endpoints) = (Load { keys, ..Load::new(Workload::Put, 24, 40) }, store.endpoints()?);
+    let load = Load { keys, ..Load::new(Workload::Put, 24, 40) };
+    let endpoints = store.endpoints()?;
     let rate = load.measure(store, &endpoints, bench.duration)?.per_second / 2.0;
     store.settle()?;
-    let (mut newest, mut taken) = (store.newest_snapshots()?, vec![0; store.servers.len()]);
+    let mut newest = store.newest_snapshots()?;
+    let mut taken = vec![0; store.servers.len()];
     let end = async {
         let end = tokio::time::Instant::now() + OPEN_LOOP * bench.duration;
         while taken.contains(&0) || tokio::time::Instant::now() < end {
@@ -126,8 +128,8 @@ fn redis_memory(bench: &Bench<'_>, count: usize) -> Result<usize> {
     let redis = Process::spawn(&mut command, &data.join("log"))?;
     let mut socket = store::wait_for_port(&format!("127.0.0.1:{port}"))?;
     let before = store::memory_of(redis.id(), "VmRSS")?;
-    let (mut answers, value) =
-        (BufReader::new(socket.try_clone()?).lines(), str::from_utf8(&VALUE)?);
+    let mut answers = BufReader::new(socket.try_clone()?).lines();
+    let value = str::from_utf8(&VALUE)?;
     for first in (0..count).step_by(BATCH) {
         let batch = first..(first + BATCH).min(count);
         let sets = batch.clone().map(|key| format!("SET {} {value}\r\n", keys::name(key)));

@@ -142,7 +142,8 @@ fn measure(bench: &Bench<'_>, tool: &str, row: Row, source: &str, keys: usize) -
 
 /// Returns the keys per second that reach the target, until it has all, or for `limit` after the first.
 fn copy_rate(mirror: &mut Process, target: &str, keys: usize, limit: Duration) -> Result<f64> {
-    let (began, mut first) = (Instant::now(), None);
+    let began = Instant::now();
+    let mut first = None;
     loop {
         thread::sleep(POLL_INTERVAL);
         let count = load::block_on(Duration::ZERO, async {
@@ -167,13 +168,17 @@ async fn follow(
     keys: usize,
     length: Duration,
 ) -> Result<(f64, Duration)> {
-    let (source, target) = (connect(source)?, connect(target)?);
-    let (mut prng, mut ticks, mut puts) = (load::fresh_prng(), interval(WRITES.1), JoinSet::new());
+    let source = connect(source)?;
+    let target = connect(target)?;
+    let mut prng = load::fresh_prng();
+    let mut ticks = interval(WRITES.1);
+    let mut puts = JoinSet::new();
     let began = Instant::now();
     for _ in 0..length.div_duration_f64(WRITES.1) as usize {
         ticks.tick().await;
         for _ in 0..WRITES.0 {
-            let (source, key) = (source.clone(), keys::name(prng.below(keys as u64) as usize));
+            let source = source.clone();
+            let key = keys::name(prng.below(keys as u64) as usize);
             puts.spawn(
                 async move { source.send_put(PutRequest::new(key, &keys::VALUE[..])).await },
             );
@@ -183,7 +188,8 @@ async fn follow(
         puts.join_all().await.into_iter().collect::<std::result::Result<Vec<_>, _>>()?.len();
     let rate = count as f64 / began.elapsed().as_secs_f64();
 
-    let (key, mark) = (keys::name(0), format!("{:064}", prng.next_u64()));
+    let key = keys::name(0);
+    let mark = format!("{:064}", prng.next_u64());
     source.send_put(PutRequest::new(&key, mark.clone())).await?;
     let written = Instant::now();
     while target.get(&key).await?.value != mark {

@@ -154,11 +154,13 @@ impl<'a> Bench<'a> {
         if self.measured().contains(&ETCD) {
             programs.push(machine::version(&etcd::program())?);
         }
-        let (rounds, seconds) = (self.rounds, self.duration.as_secs_f64());
+        let rounds = self.rounds;
+        let seconds = self.duration.as_secs_f64();
         let method = format!("{}; medians of {rounds} rounds of {seconds} s", programs.join("; "));
         println!("{method}");
         fs::create_dir_all(&self.output)?;
-        let (began, mut failed) = (Instant::now(), Vec::new());
+        let began = Instant::now();
+        let mut failed = Vec::new();
         for part in PARTS {
             let is_whole = names.iter().any(|name| name == part.name)
                 || (names.is_empty() && !OPTIONAL.contains(&part.name));

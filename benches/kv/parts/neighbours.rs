@@ -159,7 +159,8 @@ fn measure(bench: &Bench<'_>, name: &str, flags: &[&str], row: Row) -> Result<[f
 
     let begin = Instant::now() + RAMP;
     let end = begin + bench.duration * LENGTH;
-    let (planned, member) = (end - Instant::now(), addr.clone());
+    let planned = end - Instant::now();
+    let member = addr.clone();
     let neighbour = thread::spawn(move || {
         // Where the clients share a core, the quiet one must not wait for this thread.
         rustix::process::nice(19).map_err(|error| error.to_string())?;
@@ -192,7 +193,8 @@ fn measure(bench: &Bench<'_>, name: &str, flags: &[&str], row: Row) -> Result<[f
 
 /// Runs the neighbour's load until `end`. Returns the number of calls that were answered since `begin`.
 async fn saturate(addr: String, row: ClosedLoop, begin: Instant, end: Instant) -> Result<u32> {
-    let (request, answered) = ((row.request)(), Rc::new(Cell::new(0)));
+    let request = (row.request)();
+    let answered = Rc::new(Cell::new(0));
     let counter = Rc::clone(&answered);
     let goes_on = move || {
         let now = Instant::now();
@@ -201,7 +203,9 @@ async fn saturate(addr: String, row: ClosedLoop, begin: Instant, end: Instant) -
     };
 
     let connections = (0..row.connections).map(|_| {
-        let (addr, request, goes_on) = (addr.clone(), request.clone(), goes_on.clone());
+        let addr = addr.clone();
+        let request = request.clone();
+        let goes_on = goes_on.clone();
         async move {
             if request.len() <= SMALL_REQUEST_BYTES {
                 let next = |_, response: Option<&[u8]>| {
@@ -214,8 +218,9 @@ async fn saturate(addr: String, row: ClosedLoop, begin: Instant, end: Instant) -
 
             let channel = Channel::open(Ipv4Addr::LOCALHOST, &addr).await?;
             let callers = (0..row.calls).map(|_| {
-                let (channel, body, goes_on) =
-                    (channel.clone(), grpc::framed(&request), goes_on.clone());
+                let channel = channel.clone();
+                let body = grpc::framed(&request);
+                let goes_on = goes_on.clone();
                 async move {
                     loop {
                         match (channel.call(row.path, &body, DEADLINE).await, row.is_refused) {
@@ -241,7 +246,8 @@ fn import(addr: &str, begin: Instant, end: Instant) -> Result<u32> {
     let mut import = command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn()?;
     let mut input = import.stdin.take().ok_or("the import has no input")?;
 
-    let (mut lines, mut batches) = (0, 0);
+    let mut lines = 0;
+    let mut batches = 0;
     while Instant::now() < end {
         let line =
             |at| format!("{{\"key\":\"{}\",\"value\":\"{at:0200}\"}}\n", keys::name(at % KEYS));
@@ -263,9 +269,11 @@ async fn quiet_calls(
     end: Instant,
 ) -> Result<Vec<Duration>> {
     tokio::time::sleep_until(begin.into()).await;
-    let (channel, body) = (Channel::open(QUIET_HOST, addr).await?, grpc::framed(&request));
+    let channel = Channel::open(QUIET_HOST, addr).await?;
+    let body = grpc::framed(&request);
 
-    let (mut prng, mut times) = (load::fresh_prng(), Vec::new());
+    let mut prng = load::fresh_prng();
+    let mut times = Vec::new();
     while times.is_empty() || Instant::now() < end {
         times.push(channel.call(path, &body, DEADLINE).await.unwrap_or(DEADLINE));
         tokio::time::sleep(Duration::from_millis(4 + prng.below(12))).await;

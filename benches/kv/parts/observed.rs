@@ -48,7 +48,8 @@ fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
         let flags = Vec::from_iter((side == Side::Audit).then_some(&*audit));
         let store = bench.start_filled(MOKV, &flags, false)?;
         for row in rows.iter().filter(|row| side == Side::Plain || side == row.side) {
-            let (endpoints, leader) = (store.endpoints()?, &store.leader);
+            let endpoints = store.endpoints()?;
+            let leader = &store.leader;
             let measure =
                 || Load::new(row.workload, 24, 40).measure(&store, &endpoints, bench.duration);
             let measured = if side == Side::Top { beside_top(leader, measure) } else { measure() };

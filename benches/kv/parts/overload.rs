@@ -107,7 +107,8 @@ fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
 /// Measures one factor of a row on a new cluster.
 fn measure(bench: &mut Bench<'_>, name: &'static str, row: &Row, factor: f64) -> Result<()> {
     let mut cluster = Cluster::start(bench, name)?;
-    let (members, duration) = (cluster.store.members.clone(), bench.duration * LENGTH);
+    let members = cluster.store.members.clone();
+    let duration = bench.duration * LENGTH;
     let grant = LeaseGrantRequest { id: LEASE, ttl: 3_600 }.encode_to_vec();
     store::call(&cluster.store.leader, "/etcdserverpb.Lease/LeaseGrant", &grant)?;
 
@@ -199,7 +200,8 @@ async fn quiet_calls(channels: &[Channel], duration: Duration) -> (usize, f64) {
     let renewal = grpc::framed(&LeaseKeepAliveRequest { id: LEASE }.encode_to_vec());
     let end = Instant::now() + duration;
 
-    let (mut failures, mut times) = (0, Vec::new());
+    let mut failures = 0;
+    let mut times = Vec::new();
     for channel in channels.iter().cycle().take_while(|_| Instant::now() < end) {
         let (put, renewal, ()) = tokio::join!(
             channel.call(keys::PUT, &put, DEADLINE),

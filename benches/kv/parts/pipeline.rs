@@ -89,7 +89,9 @@ impl Row {
         let leader = &store.endpoints()?[0];
         let before = keys::revisions(leader, 0).await?.0;
         let own_cpu = || store::cpu_of(std::process::id());
-        let (began, cpu, client_cpu) = (Instant::now(), store.cpu()?, own_cpu()?);
+        let began = Instant::now();
+        let cpu = store.cpu()?;
+        let client_cpu = own_cpu()?;
         let mut times = self.calls(&client, duration).await?;
         let figures = [
             ("per_second", times.len() as f64 / began.elapsed().as_secs_f64()),
@@ -106,11 +108,14 @@ impl Row {
 
     /// Returns the latencies of a closed loop.
     async fn calls(self, client: &Client, duration: Duration) -> Result<Vec<Duration>> {
-        let (end, mut seeds) = (Instant::now() + duration, Prng::new(duration.as_micros() as u64));
+        let end = Instant::now() + duration;
+        let mut seeds = Prng::new(duration.as_micros() as u64);
         let task = |_| {
-            let (client, mut prng) = (client.clone(), Prng::new(seeds.next_u64()));
+            let client = client.clone();
+            let mut prng = Prng::new(seeds.next_u64());
             async move {
-                let (mut times, mut now) = (Vec::new(), Instant::now());
+                let mut times = Vec::new();
+                let mut now = Instant::now();
                 while now < end {
                     let key = prng.below(KEYS as u64) as usize;
                     if self.workload.writes() {

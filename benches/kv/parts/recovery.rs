@@ -81,7 +81,8 @@ fn recover(bench: &mut Bench<'_>, data: &Data, name: &'static str) -> Result<()>
 /// Returns the seconds of `mokv snapshot save`. The file stays: its removal would stall the disk.
 async fn back_up(bench: &Bench<'_>, store: &Store) -> Result<f64> {
     let program = bench.program(if store.name == ETCD { MOKV } else { store.name });
-    let (mut command, began) = (tokio::process::Command::new(program), Instant::now());
+    let mut command = tokio::process::Command::new(program);
+    let began = Instant::now();
     command.args(["snapshot", "save", "--endpoints", &store.leader]);
     let saved = command.arg(store.servers[0].directory().join("backup")).output().await?;
     let seconds = saved.status.success().then(|| began.elapsed().as_secs_f64());
@@ -91,8 +92,8 @@ async fn back_up(bench: &Bench<'_>, store: &Store) -> Result<f64> {
 /// Measures the p99 of puts while a backup, a snapshot or a catch-up runs, once.
 fn tails(bench: &mut Bench<'_>, data: &Data) -> Result<()> {
     let mut store = data.start(bench, MOKV)?;
-    let (endpoints, leader) =
-        (store.endpoints()?, store.servers[store.leader_index()?].directory());
+    let endpoints = store.endpoints()?;
+    let leader = store.servers[store.leader_index()?].directory();
     let is_snapshotting = || -> Result<bool> {
         Ok(fs::read_dir(&leader)?
             .flatten()
@@ -150,7 +151,9 @@ fn catch_up_far(bench: &mut Bench<'_>, data: &Data, name: &'static str) -> Resul
     let add =
         MemberAddRequest { peer_urls: vec![urls[1].clone()], is_learner: true }.encode_to_vec();
     store::retry(|| store::call(&clients[0], "/etcdserverpb.Cluster/MemberAdd", &add))?;
-    let (last, began, learner) = (revision(0)?, Instant::now(), start(1, "existing")?);
+    let last = revision(0)?;
+    let began = Instant::now();
+    let learner = start(1, "existing")?;
     store::retry(|| Ok((revision(1)? == last).ok_or("the learner stays behind")?))?;
     bench.report.record(&data.row, name, &[("far_s", began.elapsed().as_secs_f64())]);
     drop((voter, learner));

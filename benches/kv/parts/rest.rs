@@ -20,7 +20,8 @@ fn idle(bench: &mut Bench<'_>, _: &[String]) -> Result<()> {
         // Gossip about the new members ends first.
         thread::sleep(2 * bench.duration);
         for _ in 0..bench.rounds {
-            let (before, began) = (store.cpu()?, Instant::now());
+            let before = store.cpu()?;
+            let began = Instant::now();
             thread::sleep(bench.duration);
             let share = (store.cpu()? - before).div_duration_f64(began.elapsed());
             bench.report.record(IDLE.name, name, &[("percent_of_a_core", share * 100.0)]);

@@ -354,7 +354,8 @@ impl Leader {
     }
 
     async fn events(&self) -> Result<Sample> {
-        let (key, mut streams) = (OBJECTS.end, Vec::new());
+        let key = OBJECTS.end;
+        let mut streams = Vec::new();
         for _ in 0..CONNECTIONS {
             let connection = Connection::open(&self.endpoint, WATCH).await?;
             streams.push(Watchers::apart(connection, key, STREAMS).await?);

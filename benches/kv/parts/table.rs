@@ -124,7 +124,8 @@ fn measure_large(bench: &mut Bench<'_>, name: &'static str, row: Row) -> Result<
 }
 
 fn show(bench: &mut Bench<'_>, rows: &[Row]) -> Result<()> {
-    let (mut lines, mut bars) = (Vec::new(), Vec::new());
+    let mut lines = Vec::new();
+    let mut bars = Vec::new();
     let plotted = if bench.measured().contains(&ETCD) { 2 } else { 1 };
     for row in rows {
         let [rate, p99, cpu] = ["per_second", "p99_ms", "cpu_us"].map(|figure| {

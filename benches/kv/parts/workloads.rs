@@ -165,7 +165,8 @@ fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
 
 impl Driver {
     fn build(directory: &Path) -> Result<Driver> {
-        let (program, keys) = (directory.join("workloads"), directory.to_owned());
+        let program = directory.join("workloads");
+        let keys = directory.to_owned();
         let mut build = Command::new("go");
         build.current_dir(root().join("benches/workloads")).args(["build", "-o"]).arg(&program);
         let built = build.status().map_err(|error| format!("cannot run go: {error}"))?;
@@ -222,7 +223,8 @@ impl Driver {
                 command.arg(format!("--listen-client-http-urls=http://{}", web[at]));
             }
             if let Security::Tls(_) = row.security {
-                let (plain, secure) = (&clients[at], &secure[at]);
+                let plain = &clients[at];
+                let secure = &secure[at];
                 command.arg(format!("--listen-client-urls=http://{plain},https://{secure}"));
             }
             servers.push(Server::spawn(command, data.join(format!("m{at}.log")))?);
@@ -253,7 +255,9 @@ fn measure_job(
     store.settle()?;
     let idle_share = idle_share(store, idle_sample)?;
 
-    let (cpu_before, bytes_before, began) = (store.cpu()?, store.written_bytes()?, Instant::now());
+    let cpu_before = store.cpu()?;
+    let bytes_before = store.written_bytes()?;
+    let began = Instant::now();
     writeln!(driver.stdin.as_mut().ok_or("its input is piped")?)?;
     let count: usize = next_line()?.parse()?;
     store.settle()?;
@@ -267,7 +271,8 @@ fn measure_job(
 fn idle_share(store: &Store, sample: Duration) -> Result<f64> {
     let mut least = f64::INFINITY;
     for _ in 0..IDLE_SAMPLES {
-        let (before, began) = (store.cpu()?, Instant::now());
+        let before = store.cpu()?;
+        let began = Instant::now();
         thread::sleep(sample);
         least = least.min((store.cpu()? - before).div_duration_f64(began.elapsed()));
     }

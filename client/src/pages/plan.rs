@@ -199,7 +199,9 @@ mod tests {
     /// Reads sorted keys from a model of etcd. Returns its cost as a multiple of that of one read.
     fn relative_cost(keys: &[Vec<u8>], size_of: fn(usize) -> usize) -> f64 {
         let [per_request, per_count, per_key, per_byte] = COSTS;
-        let (mut plan, mut read, mut cost) = (Plan::new(&[0], &[0], TIMEOUT), 0, 0);
+        let mut plan = Plan::new(&[0], &[0], TIMEOUT);
+        let mut read = 0;
+        let mut cost = 0;
         loop {
             let position = |bound: &[u8]| keys.partition_point(|key| key[..] < *bound);
             let from = position(&plan.start);

@@ -184,13 +184,15 @@ async fn a_pipeline_goes_on_while_the_runtime_of_its_first_caller_is_idle() {
         side.block_on(until_stream(&shared, 1));
         side
     });
-    let (side, results) = (side.await.unwrap(), burst(&client).await);
+    let side = side.await.unwrap();
+    let results = burst(&client).await;
     side.shutdown_background();
     assert_eq!(results, vec![Ok(1); BURST]);
 }
 
 fn enqueue(pipeline: &mut Pipeline, timeout: Duration) -> oneshot::Receiver<Answer> {
-    let ((answer, receiver), request) = (oneshot::channel(), Request::Set(<_>::default()));
+    let (answer, receiver) = oneshot::channel();
+    let request = Request::Set(<_>::default());
     pipeline.push(request, Instant::now() + timeout, Caller { answer, bytes: 1 });
     receiver
 }
@@ -200,10 +202,9 @@ async fn only_awaited_calls_are_sent_and_a_sent_write_is_repeated_only_after_the
     for (outcome, repeats) in
         [(Interrupted::NotBegun, true), (Interrupted::Unknown("".into()), false)]
     {
-        let (mut pipeline, pipelines) = (
-            Pipeline::default(),
-            Connection::new("127.0.0.1:1", &Options::default(), None).expect("valid").pipelines,
-        );
+        let mut pipeline = Pipeline::default();
+        let pipelines =
+            Connection::new("127.0.0.1:1", &Options::default(), None).expect("valid").pipelines;
         let [cancelled, _expired, sent] =
             [CHECK_INTERVAL, Duration::ZERO, CHECK_INTERVAL].map(|it| enqueue(&mut pipeline, it));
         drop(cancelled);

@@ -248,14 +248,16 @@ impl FeedSource {
         let Some(login) = &self.client.login else {
             return send(with_token(None)).await.map_err(judge);
         };
-        let (mut ended, mut logins) = (None, 0);
+        let mut ended = None;
+        let mut logins = 0;
         loop {
             let log_in =
                 || async { login.credentials.exchange(with_token(None)).await.map_err(judge) };
             let session = login.session(ended.as_ref(), log_in).await?;
             match send(with_token(session.token.clone())).await.map_err(judge) {
                 Err(failure) if session.is_ended_by(&failure) && logins < MAX_LOGINS => {
-                    (ended, logins) = (Some(session), logins + 1);
+                    ended = Some(session);
+                    logins = logins + 1;
                 }
                 answer => return answer,
             }

@@ -113,7 +113,8 @@ fn all_keys() -> Keys {
 
 /// Returns whether a server would send the event to this watch.
 pub(super) fn matches(request: &WatchCreateRequest, event: &Event) -> bool {
-    let (key, first) = (event.key(), &request.key[..]);
+    let key = event.key();
+    let first = &request.key[..];
     let is_in_range = match &request.range_end[..] {
         [] => key == first,
         [0] => key >= first,
@@ -219,7 +220,8 @@ mod tests {
             (WatchCreateRequest::new(Keys::all()).start_revision(5), &[5]),
             (WatchCreateRequest::new(Keys::all()).start_revision(6), &[]),
         ] {
-            let (mut history, mut found) = (client.history(request).await.unwrap(), Vec::new());
+            let mut history = client.history(request).await.unwrap();
+            let mut found = Vec::new();
             let limit = Duration::from_secs(30);
             while let Some(events) =
                 tokio::time::timeout(limit, history.next()).await.unwrap().unwrap()

@@ -96,7 +96,8 @@ async fn scripted(streams: &[(i64, &str)]) -> Client {
 
     let watch = tower::service_fn(move |call: Request<Streaming<WatchRequest>>| {
         let mut streams = streams.lock().unwrap();
-        let ((start, responses), is_last) = (streams.pop().unwrap(), streams.is_empty());
+        let (start, responses) = streams.pop().unwrap();
+        let is_last = streams.is_empty();
         async move {
             let first = call.into_inner().message().await?.and_then(|it| it.request_union);
             let Some(RequestUnion::CreateRequest(request)) = first else { panic!("{first:?}") };
@@ -183,10 +184,12 @@ async fn a_revision_that_has_changed_since_its_first_part_ends_the_watch_as_comp
 #[tokio::test]
 async fn kept_events_continue_after_the_compacted_revision_whichever_one_a_member_names() {
     let request = WatchCreateRequest::new(Keys::all()).start_revision(2);
-    let (compacted, rest) = (Past::Compacted { base: 3 }, Past::Events(deletes("4a 5a")));
+    let compacted = Past::Compacted { base: 3 };
+    let rest = Past::Events(deletes("4a 5a"));
     for (first_stream, before) in [("<3", None), ("<4", None), ("2a+|<3", Some("2a"))] {
         let client = scripted(&[(2, first_stream), (4, "4a 5a")]).await;
-        let (mut history, mut steps) = (client.history(request.clone()).await.unwrap(), Vec::new());
+        let mut history = client.history(request.clone()).await.unwrap();
+        let mut steps = Vec::new();
         while let Some(past) = history.next_kept().await.unwrap() {
             steps.push(past);
         }

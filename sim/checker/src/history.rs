@@ -271,7 +271,8 @@ mod tests {
     #[test]
     fn operations_have_readable_text() {
         let mut history = History::new();
-        let (key, value) = (Key(12), Value(7));
+        let key = Key(12);
+        let value = Value(7);
         let set = history.begin(0, Call::Set { key, value }, 10);
         history.begin(1, Call::Delete { key }, 11);
         history.finish(set, Return::Written(Revision(3)), 20);

@@ -86,7 +86,8 @@ pub(super) fn transfer_is_given_up(world: &mut World) -> Result<(), Violation> {
     world.hosts[stalled].stalled_until_us = world.now_us + STALL_US;
     world.tell(leader, Input::Transfer);
     world.run_for(STALL_US + WATCH_US)?;
-    let (client, value) = (world.workload.add_client(), world.workload.value());
+    let client = world.workload.add_client();
+    let value = world.workload.value();
     let asked = world.ask(client, Call::Set { key: Key(0), value }, leader);
     let is_written = |answer: &Return| matches!(answer, Return::Written(_));
     if super::all_succeed(world, vec![asked], is_written, WATCH_US)? {

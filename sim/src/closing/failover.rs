@@ -25,7 +25,8 @@ pub(super) fn goes_unnoticed(world: &mut World) -> Result<(), Violation> {
     let (followers, ids): (Vec<usize>, BTreeSet<NodeId>) =
         others.filter_map(|host| Some((host.number, host.server()?.id))).unzip();
     let server = world.hosts[leader].server().expect("the leader runs");
-    let (id, in_play) = (server.id, world.watch.configurations_in_play());
+    let id = server.id;
+    let in_play = world.watch.configurations_in_play();
     if !in_play.iter().all(|configuration| core::decides(configuration, &ids))
         || world.plan.limits_memory()
     {
@@ -33,7 +34,8 @@ pub(super) fn goes_unnoticed(world: &mut World) -> Result<(), Violation> {
     }
     let installs = world.watch.installed;
     let asked: Vec<_> = followers.iter().flat_map(|at| ask(world, *at)).collect();
-    let (Speeds { round_trip_us, .. }, latency_us) = (world.plan.speeds, world.plan.latency_us.1);
+    let Speeds { round_trip_us, .. } = world.plan.speeds;
+    let latency_us = world.plan.latency_us.1;
     let delay_us = world.prng.below(3 * latency_us + 2 * round_trip_us);
     world.run_for(delay_us)?;
     let fault = world.prng.below(4);
@@ -58,7 +60,8 @@ pub(super) fn goes_unnoticed(world: &mut World) -> Result<(), Violation> {
 }
 
 fn ask(world: &mut World, host: usize) -> [OperationId; 2] {
-    let (key, value) = (Key(0), world.workload.value());
+    let key = Key(0);
+    let value = world.workload.value();
     [Call::Set { key, value }, Call::Get { key }].map(|call| {
         let client = world.workload.add_client();
         world.ask(client, call, host)

@@ -36,7 +36,8 @@ pub(super) fn sessions_are_served(world: &mut World) -> Result<(), Violation> {
 /// Fills the memory, and deletes all keys through any members. Then each must accept values again.
 pub(super) fn recovers_from_full_memory(world: &mut World) -> Result<(), Violation> {
     world.say(|| "=== the memory is filled".to_owned());
-    let (members, len_bytes) = (members(world), world.plan.max_memory_bytes / FILLERS);
+    let members = members(world);
+    let len_bytes = world.plan.max_memory_bytes / FILLERS;
     for (number, host) in members.iter().cycle().enumerate() {
         match write(world, *host, put(format!("f{number}"), len_bytes))? {
             Err(Error::MemoryFull) => break,
@@ -80,7 +81,8 @@ pub(super) fn comes_to_rest(world: &mut World) -> Result<(), Violation> {
     let _ = world.call(host, Request::Compact(CompactionRequest { revision, physical: false }))?;
     eventually(world, |world| {
         for (server, disk) in world.hosts.iter().filter_map(|it| Some((it.server()?, &it.disk))) {
-            let (id, first) = (server.id, server.service.replica().store().first_kept_event());
+            let id = server.id;
+            let first = server.service.replica().store().first_kept_event();
             if let Some(request) = server.open_call() {
                 return fail(Property::Calls, format!("{id} never ends {request:?}"));
             }

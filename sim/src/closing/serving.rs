@@ -108,8 +108,9 @@ impl Trouble {
         while !open.is_empty() && world.now_us < end_us {
             for (at, is_write, asked) in &mut open {
                 if asked.is_none_or(|id| !world.workload.is_open(id)) {
-                    let (client, key, value) =
-                        (world.workload.add_client(), Key(0), world.workload.value());
+                    let client = world.workload.add_client();
+                    let key = Key(0);
+                    let value = world.workload.value();
                     let call = if *is_write { Call::Set { key, value } } else { Call::Get { key } };
                     *asked = Some(world.ask(client, call, *at));
                 }

@@ -88,7 +88,8 @@ fn agree(world: &World) -> Result<(), Violation> {
 /// and the quorum would depend on the new voter.
 fn has_to_wait(world: &World, configuration: &Configuration) -> bool {
     let lives = |id: &&NodeId| world.hosts.iter().any(|host| host.identity == Some(**id));
-    let (voters, living) = (configuration.voters.len(), configuration.voters.iter().filter(lives));
+    let voters = configuration.voters.len();
+    let living = configuration.voters.iter().filter(lives);
     let living = living.count();
     world.plan.dead_after_ms == 0 && living < voters && living <= voters.div_ceil(2)
 }

@@ -158,7 +158,8 @@ mod tests {
     fn a_replaced_machine_counts_only_in_older_configurations() {
         let mut atlas = Atlas::default();
         atlas.damaged(NodeId(1));
-        let (before, after) = (configuration(&[1, 2, 3], &[]), configuration(&[2, 3, 4], &[]));
+        let before = configuration(&[1, 2, 3], &[]);
+        let after = configuration(&[2, 3, 4], &[]);
         assert!(!atlas.permits([&before, &after], NodeId(2)));
         assert!(atlas.permits([&after], NodeId(2)));
         atlas.replaced(NodeId(1));

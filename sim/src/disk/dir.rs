@@ -105,7 +105,8 @@ impl SimDisk {
     pub(crate) fn used_etcd(&self) -> Option<EtcdMember> {
         let [current, outdated, log] =
             [ETCD_DATABASE, OUTDATED_DATABASE, ETCD_LOG].map(|it| self.bytes.bytes_of(it).ok());
-        let (database, logged) = (current.or(outdated)?, log?.last()?);
+        let database = current.or(outdated)?;
+        let logged = log?.last()?;
         let saved = self.imports.get(&origin_in(database)).filter(|it| it.etcd_id != 0)?;
         Some(EtcdMember {
             id: saved.etcd_id,
@@ -188,7 +189,8 @@ impl Dir<'_> {
         let disk = &mut *self.disk;
         disk.bytes.names_in(dir)?;
         disk.bytes.enter(dir);
-        let (ledger, growth_bytes) = (std::mem::take(&mut disk.ledger), disk.growth_bytes(op));
+        let ledger = std::mem::take(&mut disk.ledger);
+        let growth_bytes = disk.growth_bytes(op);
         let fits = growth_bytes <= disk.room_bytes();
         if fits && is_torn {
             disk.land_partly(op);

@@ -47,7 +47,8 @@ impl Ledger {
                 let len_bytes: usize = write.parts.iter().map(bytes::Bytes::len).sum();
                 let mut bytes = write.parts.iter().flatten().skip(write.kept_bytes + SEQUENCE_AT);
                 let sequence = u64::from_le_bytes([(); 8].map(|()| *bytes.next().unwrap_or(&0)));
-                let (start, end) = (write.start(), write.offset + len_bytes as u64);
+                let start = write.start();
+                let end = write.offset + len_bytes as u64;
                 let blocks = self.segments.entry(segment).or_default();
                 blocks.retain(|block| block.end <= start);
                 blocks.push(Block { sequence, segment, start, end, durable: false });

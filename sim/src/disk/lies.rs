@@ -222,7 +222,8 @@ impl SimDisk {
     fn lose_end(&mut self) -> Option<Corruption> {
         let blocks = if self.lied { Vec::new() } else { self.marked_end() };
         let Block { segment, start, .. } = *pick(&blocks, &mut self.prng)?;
-        let (file, answer) = (FileName::Segment(segment), Answer::Detect);
+        let file = FileName::Segment(segment);
+        let answer = Answer::Detect;
         self.bytes.corrupt(file, |bytes| bytes[start as usize..].fill(0));
         Some(Corruption { lie: Lie::LostEnd, file, offset: start, answer, needs_mark: true })
     }
@@ -313,7 +314,8 @@ impl SimDisk {
 
     /// Returns the marked blocks of the newest segment.
     fn marked_end(&self) -> Vec<Block> {
-        let (newest, marked) = (living(self.bytes.files()).pop(), self.marked().unwrap_or(0));
+        let newest = living(self.bytes.files()).pop();
+        let marked = self.marked().unwrap_or(0);
         let is_marked = |block: &Block| Some(block.segment) == newest && block.sequence <= marked;
         self.covered().into_iter().filter(is_marked).collect()
     }
@@ -362,7 +364,8 @@ impl SimDisk {
     /// copies are equal anyway.
     fn is_settled(&self, file: FileName) -> bool {
         let copy = |at: u64| self.bytes.read_at(file, at, BLOCK_BYTES).unwrap_or_default();
-        let (first, second) = (copy(0), copy(BLOCK_BYTES as u64));
+        let first = copy(0);
+        let second = copy(BLOCK_BYTES as u64);
         !first.is_empty() && (first == second || !self.unsettled.contains(&file))
     }
 
@@ -370,7 +373,8 @@ impl SimDisk {
     fn snapshot_frames(&self) -> Vec<Target> {
         let Some(file) = self.newest_snapshot() else { return Vec::new() };
         let len_bytes = self.bytes.len_bytes(file).expect("the snapshot exists");
-        let (mut frames, mut start) = (Vec::new(), 0);
+        let mut frames = Vec::new();
+        let mut start = 0;
         while start < len_bytes {
             let field = self.bytes_at(file, start + 16, start + 20);
             let payload = u32::from_le_bytes(field[..].try_into().expect("four bytes"));

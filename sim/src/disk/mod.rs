@@ -254,7 +254,8 @@ impl SimDisk {
         self.bytes.enter(home.dir());
         self.is_changing = false;
         if is_new {
-            (self.lied, self.has_rotted) = (false, false);
+            self.lied = false;
+            self.has_rotted = false;
         }
     }
 

@@ -84,8 +84,10 @@ impl Machine {
         let disk = SimDisk::new(seed, DiskPlan::default());
         let state =
             State { hard_state: HardState::default(), snapshot: (0, 0), log: BTreeMap::new() };
-        let (states, prng) = (vec![state], Prng::new(!seed));
-        let (before_install, ops_left) = (None, u64::MAX);
+        let states = vec![state];
+        let prng = Prng::new(!seed);
+        let before_install = None;
+        let ops_left = u64::MAX;
         let mut machine = Machine { disk, storage, states, before_install, prng, ops_left };
         machine.run(&ops).expect("a perfect disk");
         machine
@@ -175,7 +177,8 @@ impl Machine {
     }
 
     fn snapshot(&mut self) -> Result<(), End> {
-        let (old, last) = (self.state().snapshot.0, self.state().last());
+        let old = self.state().snapshot.0;
+        let last = self.state().last();
         if last == old {
             return Ok(());
         }
@@ -246,7 +249,8 @@ impl Machine {
             self.ops_left = if self.prng.below(3) == 0 { self.prng.below(5) } else { u64::MAX };
             if self.execute(&found.repairs).is_ok() {
                 // Until the repairs are complete, a crash may lose the recovered state.
-                (self.storage, self.states) = (found.storage, vec![state]);
+                self.storage = found.storage;
+                self.states = vec![state];
                 self.before_install = None;
                 return;
             }
@@ -402,7 +406,8 @@ fn the_same_seed_gives_the_same_disk() {
 #[test]
 fn a_failed_read_is_not_reported_as_damage_and_a_retry_may_succeed() {
     let mut machine = crashed_machine(3);
-    let (mut failed, mut succeeded) = (false, false);
+    let mut failed = false;
+    let mut succeeded = false;
     machine.disk.plan.read_error_one_in = Some(16);
     while !(failed && succeeded) {
         match machine.recover() {

@@ -81,7 +81,9 @@ impl Access {
         has_leader: bool,
         model: &Model,
     ) {
-        let (method, mark, opened) = (request.method(), mark_of(request), self.turn_version);
+        let method = request.method();
+        let mark = mark_of(request);
+        let opened = self.turn_version;
         let is_linearizable = match request {
             Request::Get(get) => !get.stale,
             Request::Range(range) | Request::RangeStream(range) => !range.serializable,
@@ -94,7 +96,9 @@ impl Access {
             || matches!(method, Method::Lock | Method::Campaign)
             || method.row().mode == Mode::Read && method != Method::Watch;
         let since = if is_linearizable { model.versions().len() - 1 } else { opened };
-        let (caller, needs, watches) = (caller.clone(), needs_of(request), BTreeMap::new());
+        let caller = caller.clone();
+        let needs = needs_of(request);
+        let watches = BTreeMap::new();
         let open = Open { caller, method, needs, mark, opened, since, is_checked_last, watches };
         self.writers.extend(open.mark.clone().map(|mark| (mark, open.clone())));
         self.calls.insert(id, open);
@@ -124,7 +128,8 @@ impl Access {
         if open.is_checked_last {
             open.since = open.since.max(self.turn_version);
         }
-        let (open, since) = (&self.calls[&id], self.calls[&id].since);
+        let open = &self.calls[&id];
+        let since = self.calls[&id].since;
         match (request, messages) {
             (Request::Authenticate(request), [message]) => {
                 let login = self.log_in(request, &model.versions()[since..])?;
@@ -297,7 +302,8 @@ impl Access {
     ) -> Result<Login, String> {
         let AuthenticateRequest { name, password } = request;
         let mut logins = window.iter().filter_map(|rights| {
-            let (enabled_by, user) = (rights.enabled_by?, rights.users.get(name)?);
+            let enabled_by = rights.enabled_by?;
+            let user = rights.users.get(name)?;
             let hash = str::from_utf8(&user.hash).ok()?;
             if !self.passwords.contains_key(&user.hash) && bcrypt::verify(password, hash).ok()? {
                 self.passwords.insert(user.hash.clone(), password.clone());

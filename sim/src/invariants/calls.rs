@@ -16,8 +16,8 @@ impl Watch {
     /// Notes that server `id` begins a turn. The following checks are those of its cluster.
     pub(crate) fn begins_turn<R>(&mut self, id: NodeId, replica: &Replica<R>) {
         self.select(self.home_of(id));
-        let (version, known) =
-            (replica.store().auth().version(), self.own.answers.model.versions().len());
+        let version = replica.store().auth().version();
+        let known = self.own.answers.model.versions().len();
         self.own.access.turn_version = (version as usize).min(known - 1);
         if version as usize >= known {
             let detail = format!("change {version} of users and roles is made without the right");

@@ -183,7 +183,8 @@ impl Watch {
             self.own.first_compacted = Some(compacted);
             self.check_bump(id, store.revision());
             self.own.answers.model.keep_from(compacted.0.cast_signed());
-            let (own, first) = (&mut self.own, &snapshot.configuration);
+            let own = &mut self.own;
+            let first = &snapshot.configuration;
             own.first_voters = first.voters.len();
             // No configuration precedes this one.
             let _ = own.floor.commits(snapshot.index, first, &self.may_go);
@@ -277,7 +278,8 @@ impl Watch {
             let detail = format!("{first} and {cluster} of one restore both acknowledge writes");
             self.report(Property::OneCluster, detail);
         }
-        let (voters, members) = (self.own.first_voters, self.geneses[self.own.genesis].members);
+        let voters = self.own.first_voters;
+        let members = self.geneses[self.own.genesis].members;
         if members > 0 && voters <= members / 2 {
             let detail =
                 format!("{cluster} acknowledges writes with {voters} of {members} members");

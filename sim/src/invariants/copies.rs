@@ -18,7 +18,8 @@ impl Watch {
     /// Checks a deletion by a program on a machine.
     pub(crate) fn deletes(&mut self, at: usize, Deletion { path, lost, kept }: &Deletion) {
         let Some(lost) = self.point(*lost) else { return };
-        let (committed, source) = (self.committed_in(lost), self.source_of(lost.cluster));
+        let committed = self.committed_in(lost);
+        let source = self.source_of(lost.cluster);
         let covers = |kept: Point| match kept.cluster == lost.cluster {
             true => self.committed_in(kept) >= committed,
             // Restored copies have the same state.

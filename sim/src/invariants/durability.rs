@@ -260,10 +260,12 @@ mod tests {
 
     #[test]
     fn a_follower_may_acknowledge_entries_that_the_next_leader_replaced() {
-        let (id, three) = (NodeId(1), Index(3));
+        let id = NodeId(1);
+        let three = Index(3);
         let mut durability = Durability::default();
         let mut write = |number, index, term| {
-            let (number, term) = (ReadyNumber(number), Term(term));
+            let number = ReadyNumber(number);
+            let term = Term(term);
             let entries = vec![(Index(index), Stamp { term, crc: 0 })];
             let pending = Pending { number, hard_state: None, entries };
             durability.disks.entry(id).or_default().pending.push_back(pending);

@@ -65,7 +65,8 @@ impl Monotonic {
         if now.term == *term && vote.is_some() && *vote != now.vote {
             return Err(format!("{id} votes for {vote:?} and {:?} in term {term}", now.vote));
         }
-        (*term, *vote) = (now.term, now.vote);
+        *term = now.term;
+        *vote = now.vote;
         Ok(())
     }
 }

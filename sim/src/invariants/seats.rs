@@ -35,7 +35,8 @@ impl Seats {
         let last = std::mem::replace(&mut self.last, next.clone());
         for seat in &next.roster.seats {
             self.held.extend(seat.is_learner.then_some(seat.id));
-            let (id, node) = (seat.id, NodeId(seat.node));
+            let id = seat.id;
+            let node = NodeId(seat.node);
             if self.taken.get(&id).is_some_and(|first| *first != seat.node) {
                 return Err(format!("the reservation {id:x} is taken twice"));
             } else if next.voters.contains(&node)

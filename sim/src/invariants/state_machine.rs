@@ -35,7 +35,8 @@ impl StateMachine {
         term: Term,
         entry: &Entry,
     ) -> (Result<(), String>, bool) {
-        let (index, stamp) = (entry.index(), Stamp::of(entry));
+        let index = entry.index();
+        let stamp = Stamp::of(entry);
         match self.applied.get(at(index)) {
             Some((known, _)) if *known == stamp => (Ok(()), false),
             Some((known, _)) => (

@@ -62,8 +62,8 @@ impl Need {
     }
 
     pub(crate) fn of_put(PutRequest { key, lease, prev_kv, .. }: &PutRequest) -> Vec<Need> {
-        let (read, lease) =
-            (prev_kv.then(|| Need::read(key, &[])), (*lease != 0).then_some(*lease));
+        let read = prev_kv.then(|| Need::read(key, &[]));
+        let lease = (*lease != 0).then_some(*lease);
         [Some(Need::write(key, &[])), read, lease.map(Need::Lease)].into_iter().flatten().collect()
     }
 
@@ -154,7 +154,8 @@ impl Rights {
 
     /// Returns the next state, which has this version, or `None` if the change has no effect.
     fn after(mut self, change: &AuthChange, version: u64) -> Option<Rights> {
-        let (Rights { enabled_by, users, roles, .. }, id) = (&mut self, UserId(version));
+        let Rights { enabled_by, users, roles, .. } = &mut self;
+        let id = UserId(version);
         let is_changed = match change {
             AuthChange::Enable(_) => {
                 users.get(ROOT)?.roles.contains(ROOT) && enabled_by.replace(version).is_none()
@@ -168,7 +169,8 @@ impl Rights {
             AuthChange::DeleteUser(name) => users.remove(name).is_some(),
             AuthChange::SetPassword(changed) => {
                 let user = users.get_mut(&changed.name)?;
-                (user.id, user.hash) = (id, changed.password.clone());
+                user.id = id;
+                user.hash = changed.password.clone();
                 true
             }
             AuthChange::GrantRole(grant) => {
@@ -182,7 +184,8 @@ impl Rights {
                 roles.remove(name).is_some()
             }
             AuthChange::GrantPermission(grant) => {
-                let (all, granted) = (roles.get_mut(&grant.name)?, grant.perm.clone()?);
+                let all = roles.get_mut(&grant.name)?;
+                let granted = grant.perm.clone()?;
                 all.retain(|it| it.key != granted.key || it.range_end != granted.range_end);
                 all.push(granted);
                 true

@@ -67,7 +67,8 @@ impl Nemesis {
         let middle = 1 + self.prng.below(hosts as u64 - 1) as usize;
         let shape = self.prng.below(4);
         let is_cut = |(from, to): &Path| {
-            let (a, b) = (place(*from), place(*to));
+            let a = place(*from);
+            let b = place(*to);
             match shape {
                 0 => (a < middle) != (b < middle),
                 1 => a == 0 || b == 0,

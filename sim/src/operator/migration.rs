@@ -70,7 +70,8 @@ impl Operator<'_> {
 
     /// Starts mökv on up to `count` further machines, together or one by one.
     fn swap(&mut self, etcd: &mut Etcd, count: usize) -> Result<(), Violation> {
-        let (mut machines, are_together) = (self.machines(), self.one_in(3));
+        let mut machines = self.machines();
+        let are_together = self.one_in(3);
         machines.retain(|at| self.world.kept_down.contains(at));
         for at in machines.into_iter().take(count) {
             etcd.running.remove(&at);

@@ -236,7 +236,8 @@ impl Operator<'_> {
 
     /// Copies a directory to another machine, to force it there.
     pub(super) fn move_data(&mut self, from: usize, to: usize) {
-        let (image, restore) = (self.world.hosts[from].disk.copy(), self.world.hosts[from].restore);
+        let image = self.world.hosts[from].disk.copy();
+        let restore = self.world.hosts[from].restore;
         self.world.hosts[from].identity.into_iter().for_each(|id| self.world.watch.copies(id));
         self.stop(to);
         self.world.wipe(to);
@@ -265,7 +266,8 @@ impl Operator<'_> {
 
     /// Forces a member that cannot reach the others, although they work. The operator then wants those.
     fn force_by_mistake(&mut self) -> Result<(), Violation> {
-        let (at, old) = (self.machines()[0], self.wanted);
+        let at = self.machines()[0];
+        let old = self.wanted;
         self.world.is_fragile = true;
         let others = (0..self.world.hosts.len()).filter(|other| *other != at);
         let paths = Vec::from_iter(others.flat_map(|other| [(at, other), (other, at)]));

@@ -42,7 +42,8 @@ impl Operator<'_> {
         self.world.network.heal();
         self.world.kept_down.clear();
         for at in 0..self.world.hosts.len() {
-            (self.world.hosts[at].is_retired, self.world.hosts[at].refusal) = (false, None);
+            self.world.hosts[at].is_retired = false;
+            self.world.hosts[at].refusal = None;
             self.world.heal(at);
         }
         let limit_us = SUCCESSION_US * self.world.plan.speeds.patience();
@@ -60,8 +61,8 @@ impl Operator<'_> {
     /// Follows the remedies until all servers serve the wanted cluster, which must have the right data.
     pub(crate) fn recover(&mut self) -> Result<(), Violation> {
         self.end_faults()?;
-        let (end_us, mut due_us) =
-            (self.world.deadline_us(RECOVERY_US), self.world.deadline_us(PATIENCE_US));
+        let end_us = self.world.deadline_us(RECOVERY_US);
+        let mut due_us = self.world.deadline_us(PATIENCE_US);
         let all = Vec::from_iter(0..self.world.hosts.len());
         while let Some(why) = self.unserved(&all)? {
             if self.world.now_us >= end_us {
@@ -95,13 +96,15 @@ impl Operator<'_> {
             let unready = replica.status().unready.filter(|it| *it != Unready::NotVoting);
             let is_followed = self.is_wanted(server.id) && self.world.watch.is_followed(server.id);
             if unready.is_some() || server.is_healing || host.lied.is_some() || !is_followed {
-                let (name, waiting) = (host.name(), replica.waiting());
+                let name = host.name();
+                let waiting = replica.waiting();
                 return Ok(Some(format!("{name} does not serve: {unready:?}, {waiting:?}")));
             }
         }
         let world = &mut *self.world;
         let asked = Vec::from_iter(machines.iter().map(|&at| {
-            let (client, value) = (world.workload.add_client(), world.workload.value());
+            let client = world.workload.add_client();
+            let value = world.workload.value();
             // A full cluster commits only deletes.
             let call = match world.plan.limits_memory() {
                 true => Call::Delete { key: Key(0) },
@@ -167,7 +170,8 @@ impl Operator<'_> {
             Remedy::Retry => return Ok(()),
             Remedy::Unforce => {
                 let host = &mut self.world.hosts[at];
-                (host.is_forced, host.refusal) = (false, None);
+                host.is_forced = false;
+                host.refusal = None;
                 // A copy of a member's directory must not run beside that member.
                 if host.identity.is_none() {
                     self.replace(at);
@@ -290,8 +294,8 @@ impl Operator<'_> {
 fn superseded(world: &World) -> Option<usize> {
     let replicas = world.hosts.iter().filter_map(|it| Some((it, it.server()?.service.replica())));
     let is_superseded = |old: &Server| {
-        let (cluster, members) =
-            (old.cluster(), &old.service.replica().raft().configuration().members);
+        let cluster = old.cluster();
+        let members = &old.service.replica().raft().configuration().members;
         replicas.clone().any(|(host, new)| {
             new.raft().configuration().roster.predecessors.iter().any(|it| {
                 let addr = members.get(&NodeId(it.node)).map(|member| &member.peer_addr);

@@ -55,7 +55,8 @@ enum Step {
 impl Operator<'_> {
     pub(super) fn leave_unattended(&mut self, procedure: Procedure) -> Result<(), Violation> {
         self.recover()?;
-        (self.world.is_fragile, self.world.watch.is_unattended) = (true, true);
+        self.world.is_fragile = true;
+        self.world.watch.is_unattended = true;
         let is_existing = procedure != Procedure::UnattendedFound && self.one_in(3);
         for host in &mut self.world.hosts {
             host.may_bootstrap = self.world.plan.is_founder(host.number) && !is_existing;
@@ -122,7 +123,8 @@ impl Operator<'_> {
             steps.push((*at, if returns && self.one_in(2) { Step::Return } else { Step::Wipe }));
         }
         if count == 1 && self.one_in(4) {
-            (steps[0].1, steps[1].1) = (Step::Return, Step::ForceCopy(forced[0]));
+            steps[0].1 = Step::Return;
+            steps[1].1 = Step::ForceCopy(forced[0]);
         }
         Ok(steps)
     }
@@ -130,7 +132,8 @@ impl Operator<'_> {
     /// Restores one, some or all machines, and empties the others.
     fn plan_restore(&mut self) -> Vec<(usize, Step)> {
         let backup = self.machines().into_iter().find_map(|at| self.world.save(at));
-        let (machines, is_etcdutl) = (self.lose_majority(), self.one_in(2));
+        let machines = self.lose_majority();
+        let is_etcdutl = self.one_in(2);
         let listed = if is_etcdutl { &machines[..] } else { &[] };
         let restore = self.world.order_restore(backup.expect("the cluster serves"), listed);
         let some = 1 + self.prng.below(machines.len() as u64) as usize;
@@ -161,7 +164,8 @@ impl Operator<'_> {
 
     /// Cuts the power of some or all running machines, which return one by one.
     pub(super) fn reboot_some(&mut self) -> Result<(), Violation> {
-        let (mut machines, are_all) = (self.machines(), self.one_in(3));
+        let mut machines = self.machines();
+        let are_all = self.one_in(3);
         machines.retain(|at| !self.world.kept_down.contains(at) && (are_all || self.one_in(2)));
         for at in machines {
             self.world.lose_power(at);
@@ -207,7 +211,8 @@ impl Operator<'_> {
 
     /// Waits until every machine serves the wanted cluster, whatever data it has had.
     pub(super) fn await_all(&mut self) -> Result<(), Violation> {
-        let (machines, end_us) = (self.machines(), self.world.deadline_us(SETTLE_US));
+        let machines = self.machines();
+        let end_us = self.world.deadline_us(SETTLE_US);
         while let Some(detail) = self.unserved(&machines)? {
             if self.world.now_us >= end_us {
                 return Err(Violation { property: Property::Completion, detail });

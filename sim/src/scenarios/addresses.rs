@@ -11,7 +11,8 @@ use mokv::replica::startup::Remedy;
 /// Returns three members, whose next starts get these flags and no seeds.
 fn with_flags(founding: Founding, flags: PeerFlags) -> Cluster {
     let mut cluster = Cluster::with_key(3, founding, 0);
-    (cluster.world.is_fragile, cluster.world.watch.is_unattended) = (true, true);
+    cluster.world.is_fragile = true;
+    cluster.world.watch.is_unattended = true;
     cluster
         .world
         .hosts
@@ -29,7 +30,9 @@ fn keep_addresses(cluster: &mut Cluster, machines: &[usize]) {
     machines.iter().for_each(|at| assert_eq!(cluster.served(*at), SAVED));
     cluster.run_for(1_000);
     for &at in machines {
-        let (host, replica, id) = (&cluster.world.hosts[at], cluster.replica(at), cluster.id(at));
+        let host = &cluster.world.hosts[at];
+        let replica = cluster.replica(at);
+        let id = cluster.id(at);
         assert_eq!(replica.raft().configuration().members[&id].peer_addr, host.peer_addr());
         let seat = replica.seats().into_iter().find(|it| it.node == id.0).expect("it is listed");
         assert_eq!(seat.peer_urls[0], host.peer_url());
@@ -133,7 +136,9 @@ fn moved_beside_dead_member(seeds: &[usize]) -> Cluster {
     [0, 1].into_iter().for_each(|at| cluster.stop(at));
     let moved = cluster.world.clone_hosts(&[1])[0];
     let host = &mut cluster.world.hosts[moved];
-    (host.copy_of, host.named_after, host.seeded) = (None, Some(1), Some(seeds.to_vec()));
+    host.copy_of = None;
+    host.named_after = Some(1);
+    host.seeded = Some(seeds.to_vec());
     cluster.switch_on(moved);
     cluster
 }

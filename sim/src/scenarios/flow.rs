@@ -176,7 +176,8 @@ fn prepare(seed: u64, surroundings: &Surroundings) -> (Cluster, [usize; 2]) {
 fn offer(seed: u64, surroundings: &Surroundings, prng: &mut Prng) -> Results {
     let (mut cluster, [leader, follower]) = prepare(seed, surroundings);
     let mut arrivals_ms = surroundings.arrivals_ms(prng).into_iter().peekable();
-    let (mut open, mut results) = (Vec::new(), Results::default());
+    let mut open = Vec::new();
+    let mut results = Results::default();
     let mut backlog_bytes: u64 = 0;
 
     for now_ms in 0.. {

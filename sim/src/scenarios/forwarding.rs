@@ -9,7 +9,8 @@ use crate::history::{OperationId, Return};
 #[test]
 fn a_write_that_is_lost_on_its_way_to_the_leader_is_sent_again() {
     let mut cluster = Cluster::settled(3);
-    let (leader, follower) = (cluster.leader(), cluster.followers()[0]);
+    let leader = cluster.leader();
+    let follower = cluster.followers()[0];
     cluster.write(follower, 0);
     cluster.world.break_link(follower, cluster.id(leader), 10_000);
     let write = cluster.set(follower, 0);
@@ -21,7 +22,8 @@ fn a_write_that_is_lost_on_its_way_to_the_leader_is_sent_again() {
 #[test]
 fn a_follower_does_not_fill_the_log_of_slow_disks_with_empty_batches() {
     let mut cluster = Cluster::planned(3, |plan| plan.append_bytes = 1).settle();
-    let (leader, follower) = (cluster.leader(), cluster.followers()[0]);
+    let leader = cluster.leader();
+    let follower = cluster.followers()[0];
     let last = |it: &Cluster| it.replica(leader).raft().outline().last.index.0;
     cluster.write(follower, 0);
     let before = last(&cluster);
@@ -55,7 +57,8 @@ fn outcome_is_unknown_after_snapshot(mut cluster: Cluster, at: usize, write: Ope
 #[test]
 fn a_follower_gives_up_a_write_whose_entry_a_snapshot_replaces() {
     let mut cluster = with_short_logs(3);
-    let (leader, follower) = (cluster.leader(), cluster.followers()[0]);
+    let leader = cluster.leader();
+    let follower = cluster.followers()[0];
     cluster.write(follower, 1);
     cluster.world.network.block((leader, follower));
     let write = cluster.set(follower, 0);

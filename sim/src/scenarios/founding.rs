@@ -299,9 +299,11 @@ fn a_promise_keeps_earlier_ballots_out_after_a_restart() {
     cluster.cut_off(0, true);
     cluster.run_until("it runs", |it| it.runs(0));
     let ask = |cluster: &mut Cluster, round| {
-        let (promised, name) = (Ballot { round, node: 9 }, "n9".to_owned());
+        let promised = Ballot { round, node: 9 };
+        let name = "n9".to_owned();
         let acceptor = Some(Acceptor { promised, ..Acceptor::default() });
-        let (peer_addr, rpc_addr) = (name.clone(), name.clone());
+        let peer_addr = name.clone();
+        let rpc_addr = name.clone();
         let state = ServerState::Searching(SearchState { acceptor, ..SearchState::default() });
         let asker =
             ServerInfo::new(NodeId(9), Member { name, peer_addr, rpc_addr }).in_state(state);

@@ -87,8 +87,10 @@ fn a_member_without_room_for_a_copy_keeps_its_files() {
 #[test]
 fn an_idle_member_repairs_each_kind_of_file() {
     let mut cluster = written(3);
-    let (at, segment_bytes) = (cluster.followers()[0], cluster.world.plan.segment_bytes);
-    let (id, last) = (cluster.id(at), cluster.replica(at).status().last_index);
+    let at = cluster.followers()[0];
+    let segment_bytes = cluster.world.plan.segment_bytes;
+    let id = cluster.id(at);
+    let last = cluster.replica(at).status().last_index;
     for (file, offset) in [
         (FIRST_SEGMENT, FIRST_BLOCK),
         // The repair has made these two.
@@ -110,7 +112,8 @@ fn an_idle_member_repairs_each_kind_of_file() {
 #[test]
 fn a_repair_keeps_the_entries_that_no_snapshot_has() {
     let mut cluster = written(2);
-    let (leader, hung) = (cluster.leader(), cluster.followers()[0]);
+    let leader = cluster.leader();
+    let hung = cluster.followers()[0];
     let segment_bytes = cluster.world.plan.segment_bytes;
     cluster.world.hosts[hung].hung_until_us = cluster.world.now_us + LONG_MS * 1_000;
     // The entry is not committed, so the snapshot must wait for it.
@@ -142,8 +145,10 @@ fn a_member_with_a_flipped_bit_heals_whether_it_leads_or_not() {
 fn a_flipped_bit_without_a_majority_raises_the_alarm_and_reaches_no_snapshot() {
     let mut cluster = Cluster::planned(2, |plan| plan.snapshot_log_bytes = 1 << 10).settle();
     cluster.write(0, 0);
-    let (leader, at) = (cluster.leader(), cluster.followers()[0]);
-    let (value, id) = (cluster.read(at, 0), cluster.id(at));
+    let leader = cluster.leader();
+    let at = cluster.followers()[0];
+    let value = cluster.read(at, 0);
+    let id = cluster.id(at);
     assert!(cluster.world.flip_memory(at));
     (0..50).for_each(|_| _ = cluster.write(leader, 1));
     cluster.run_for(LONG_MS);
@@ -170,10 +175,12 @@ fn stores_that_differ_without_a_majority_are_kept_until_there_is_one() {
 #[test]
 fn a_disputed_store_is_not_copied() {
     let mut cluster = Cluster::planned(3, |plan| {
-        (plan.snapshot_log_bytes, plan.retained_log_bytes) = (1 << 10, 1 << 8);
+        plan.snapshot_log_bytes = 1 << 10;
+        plan.retained_log_bytes = 1 << 8;
     })
     .settle();
-    let (leader, behind) = (cluster.leader(), cluster.followers()[0]);
+    let leader = cluster.leader();
+    let behind = cluster.followers()[0];
     cluster.abandon(behind);
     (0..100).for_each(|_| _ = cluster.write(leader, 0));
     // No snapshot is due any more.
@@ -191,7 +198,8 @@ fn a_disputed_store_is_not_copied() {
 #[test]
 fn a_member_heals_only_from_stores_that_agree() {
     let mut cluster = written(3);
-    let (leader, damaged) = (cluster.leader(), cluster.followers()[0]);
+    let leader = cluster.leader();
+    let damaged = cluster.followers()[0];
     let old = damage_log(&mut cluster, damaged);
     diverge(&mut cluster, leader);
     cluster.run_for(LONG_MS);
@@ -203,7 +211,8 @@ fn a_member_heals_only_from_stores_that_agree() {
 fn a_learner_that_never_starts_is_removed_once_the_old_member_is_back() {
     let mut cluster = Cluster::planned(3, |plan| plan.dead_after_ms = 0).settle();
     cluster.write(0, 0);
-    let (leader, at) = (cluster.leader(), cluster.followers()[0]);
+    let leader = cluster.leader();
+    let at = cluster.followers()[0];
     cluster.read(at, 0);
     assert!(cluster.world.flip_memory(at));
     let members = |cluster: &Cluster| cluster.replica(leader).servers().len();

@@ -58,7 +58,8 @@ fn a_fleet_shares_commits_and_a_thread_that_goes_round_five_members_waits_only_a
 
     let mut waits = 0;
     for stream in thread.iter().cycle().take(100) {
-        let (answers, began_us) = (cluster.answers(*stream), cluster.world.now_us);
+        let answers = cluster.answers(*stream);
+        let began_us = cluster.world.now_us;
         cluster.renew(*stream);
         while cluster.answers(*stream) == answers {
             step(&mut cluster);

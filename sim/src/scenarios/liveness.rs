@@ -29,7 +29,8 @@ impl Cluster {
             let running = (0..it.world.hosts.len()).filter(|at| it.runs(*at));
             running.map(|at| it.replica(at).raft().leadership().0.0).fold(0, u64::max)
         };
-        let (first, mut last) = (term(self), 0);
+        let first = term(self);
+        let mut last = 0;
         self.world.kept_down.extend(hosts);
         for at in hosts {
             self.world.stop(*at);
@@ -48,7 +49,8 @@ impl Cluster {
 #[test]
 fn an_overwritten_promotion_blocks_no_election() {
     let mut cluster = Cluster::settled(3);
-    let (first, voters) = (cluster.leader(), cluster.followers());
+    let first = cluster.leader();
+    let voters = cluster.followers();
     let learner = cluster.add();
     let others = [voters[0], voters[1], learner];
     // Only the first leader stores the promotion.
@@ -80,7 +82,8 @@ fn an_overwritten_promotion_blocks_no_election() {
 fn a_stalled_leader_gives_way_soon_after_the_other_disks_resume() {
     for (longer_us, stays) in [(2_000_000, true), (60_000_000, false)] {
         let mut cluster = Cluster::settled(3);
-        let (leader, until_us) = (cluster.leader(), cluster.world.now_us + 4_000_000);
+        let leader = cluster.leader();
+        let until_us = cluster.world.now_us + 4_000_000;
         cluster.world.hosts.iter_mut().for_each(|host| host.hung_until_us = until_us);
         cluster.world.hosts[leader].hung_until_us += longer_us;
         cluster.set(leader, 0);
@@ -171,7 +174,8 @@ fn members_that_stop_together_do_not_pass_leadership_around() {
 #[test]
 fn a_member_that_has_restarted_takes_over_again() {
     let mut cluster = Cluster::settled(2);
-    let (leader, follower) = (cluster.leader(), cluster.followers()[0]);
+    let leader = cluster.leader();
+    let follower = cluster.followers()[0];
     cluster.terminate(&[follower], 0);
     cluster.start(follower);
     cluster = cluster.settle();

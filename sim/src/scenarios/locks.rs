@@ -29,7 +29,8 @@ fn a_candidate_gets_the_lock_from_its_holder_and_not_from_one_that_gives_up() {
 #[test]
 fn a_call_with_an_unknown_outcome_leaves_no_lock_behind() {
     let mut cluster = Cluster::settled(3);
-    let (leader, followers) = (cluster.leader(), cluster.followers());
+    let leader = cluster.leader();
+    let followers = cluster.followers();
     cluster.call(leader, Request::LeaseGrant(LeaseGrantRequest { id: 1, ttl: 600 }));
 
     // The leader logs the claim, but cannot commit it before the call ends.

@@ -25,7 +25,8 @@ fn start_damaged(cluster: &mut Cluster, at: usize, block: Block, in_header: bool
 #[test]
 fn a_damaged_end_does_not_erase_a_write_that_one_other_member_has() {
     let mut cluster = Cluster::settled(3);
-    let (intact, [damaged, behind]) = (cluster.leader(), [0, 1].map(|n| cluster.followers()[n]));
+    let intact = cluster.leader();
+    let [damaged, behind] = [0, 1].map(|n| cluster.followers()[n]);
     cluster.stop(behind);
     let revision = cluster.write(intact, 0);
     cluster.run_for(100);

@@ -114,8 +114,9 @@ fn of_two_survivors_the_newer_is_recovered_and_the_other_rejoins() {
 fn a_quarantine_keeps_no_spare_and_the_older_snapshot_only_beside_damage() {
     let mut cluster = Cluster::planned(3, |plan| {
         plan.founding = Founding::Together;
-        (plan.segment_bytes, plan.snapshot_log_bytes, plan.value_bytes) =
-            (32 << 10, 64 << 10, 8 << 10);
+        plan.segment_bytes = 32 << 10;
+        plan.snapshot_log_bytes = 64 << 10;
+        plan.value_bytes = 8 << 10;
     })
     .settle();
     cluster.world.is_fragile = true;
@@ -159,7 +160,8 @@ fn of_two_orders_at_once_only_one_acts() {
 fn a_majority_that_returns_after_the_plan_keeps_its_cluster() {
     for elects_first in [false, true] {
         let mut cluster = Cluster::after_loss(3, 1);
-        let (id, plan) = (cluster.id(0), cluster.plan(0).expect("it is alone"));
+        let id = cluster.id(0);
+        let plan = cluster.plan(0).expect("it is alone");
         cluster.start(1);
         if elects_first {
             cluster.served(0);
@@ -176,7 +178,8 @@ fn a_majority_that_returns_after_the_plan_keeps_its_cluster() {
 #[test]
 fn a_full_disk_leaves_the_old_member_running() {
     let mut cluster = Cluster::after_loss(3, 1);
-    let (id, plan) = (cluster.id(0), cluster.plan(0).expect("it is alone"));
+    let id = cluster.id(0);
+    let plan = cluster.plan(0).expect("it is alone");
     cluster.world.hosts[0].disk.set_full(true);
     cluster.world.order_recovery(0, &plan);
     assert!(cluster.outcome(0).is_err() && cluster.id(0) == id);
@@ -192,7 +195,8 @@ fn a_crash_at_any_step_leaves_the_old_cluster_or_the_new_one() {
         .flat_map(|ops| [false, true].map(|is_torn| Crash { ops, is_torn, loses_power: is_torn }));
     let strikes = |crash: &Crash| {
         let mut cluster = Cluster::after_loss(3, 1);
-        let (id, plan) = (cluster.id(0), cluster.plan(0).expect("it is alone"));
+        let id = cluster.id(0);
+        let plan = cluster.plan(0).expect("it is alone");
         cluster.world.hosts[0].disk.planned_crash = Some(*crash);
         cluster.world.order_recovery(0, &plan);
         cluster.run_for(12_000);

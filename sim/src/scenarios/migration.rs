@@ -16,7 +16,8 @@ const LATER: Option<Revision> = Some(Revision(3));
 impl Cluster {
     /// Replaces the members by an etcd that is frozen on `quorum`. Also returns its data after a thaw.
     pub(super) fn freeze(&mut self, quorum: &[usize]) -> (Etcd, Backup) {
-        (self.world.is_fragile, self.world.watch.is_unattended) = (true, true);
+        self.world.is_fragile = true;
+        self.world.watch.is_unattended = true;
         let (data, later) = (self.save_and_spoil(), self.world.save(0).expect("it has data"));
         let mut etcd = Etcd::new(&mut self.world, data);
         self.world.hosts.iter_mut().for_each(|host| host.seeded = Some(vec![]));

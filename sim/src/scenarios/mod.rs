@@ -58,7 +58,8 @@ fn a_write_is_answered_with_its_revision_and_read_everywhere() {
     let mut cluster = Cluster::settled(3);
     let clusters: BTreeSet<_> = (0..3).map(|at| cluster.replica(at).status().cluster).collect();
     assert_eq!(clusters.len(), 1, "{clusters:?}");
-    let (leader, follower) = (cluster.leader(), cluster.followers()[0]);
+    let leader = cluster.leader();
+    let follower = cluster.followers()[0];
     for (at, revision) in [(leader, 2), (follower, 3), (leader, 4)] {
         assert_eq!(cluster.write(at, 0), Revision(revision));
         for at in 0..3 {
@@ -71,8 +72,9 @@ fn a_write_is_answered_with_its_revision_and_read_everywhere() {
 #[test]
 fn an_answer_to_a_batch_of_an_earlier_process_is_ignored() {
     let mut cluster = Cluster::settled(3);
-    let (leader, other, follower) =
-        (cluster.leader(), cluster.followers()[0], cluster.followers()[1]);
+    let leader = cluster.leader();
+    let other = cluster.followers()[0];
+    let follower = cluster.followers()[1];
     // The other follower stores nothing in this time, so nothing is committed without this one.
     cluster.world.hosts[other].disk.set_slow(1_000 * SLOW_DISK);
     cluster.world.hosts[follower].disk.set_slow(SLOW_DISK);
@@ -92,7 +94,8 @@ fn an_answer_to_a_batch_of_an_earlier_process_is_ignored() {
 #[test]
 fn a_write_without_a_leader_waits_for_one() {
     let mut cluster = Cluster::settled(3);
-    let (leader, follower) = (cluster.leader(), cluster.followers()[0]);
+    let leader = cluster.leader();
+    let follower = cluster.followers()[0];
     cluster.stop(leader);
     cluster.run_for(200);
     let first = cluster.set(follower, 0);
@@ -103,7 +106,8 @@ fn a_write_without_a_leader_waits_for_one() {
 #[test]
 fn a_server_without_a_majority_answers_each_request() {
     let mut cluster = Cluster::settled(3);
-    let (leader, follower) = (cluster.leader(), cluster.followers()[0]);
+    let leader = cluster.leader();
+    let follower = cluster.followers()[0];
     cluster.cut_off(leader, true);
     let write = cluster.set(leader, 0);
     assert_eq!(cluster.answer(write), Return::Unknown, "it may have reached another");
@@ -113,8 +117,8 @@ fn a_server_without_a_majority_answers_each_request() {
     cluster.run_until("it knows no leader", |cluster| {
         cluster.replica(follower).status().leader.is_none()
     });
-    let (write, read) =
-        (cluster.set(follower, 0), cluster.ask(follower, Call::Get { key: Key(0) }));
+    let write = cluster.set(follower, 0);
+    let read = cluster.ask(follower, Call::Get { key: Key(0) });
     assert_eq!(cluster.answer(write), Return::NotDone);
     assert_eq!(cluster.answer(read), Return::NotDone);
     assert!(!cluster.replica(follower).is_serving());
@@ -148,7 +152,8 @@ fn a_new_server_joins_as_a_learner_and_becomes_a_voter() {
 fn gossip_follows_a_member_to_its_new_address() {
     // Under this seed, the name of a machine resolves to its address, and not to a loopback one.
     let mut cluster = Cluster::planned(3, |plan| plan.seed = 2).settle();
-    let (leader, moved) = (cluster.leader(), cluster.followers()[0]);
+    let leader = cluster.leader();
+    let moved = cluster.followers()[0];
     cluster.stop(moved);
     cluster.world.hosts[moved].move_away();
     cluster.start(moved);
@@ -265,7 +270,8 @@ fn a_server_leaves_only_once_it_is_removed_even_if_it_restarts_meanwhile() {
 #[test]
 fn a_gossip_message_that_a_member_left_removes_no_voter() {
     let mut cluster = Cluster::settled(3);
-    let (leader, follower) = (cluster.leader(), cluster.followers()[0]);
+    let leader = cluster.leader();
+    let follower = cluster.followers()[0];
     let id = cluster.id(follower);
     for incarnation in [1 << 47, u64::MAX] {
         let known = cluster.replica(leader).gossip().member(id).expect("it is known");
@@ -347,8 +353,10 @@ fn of_two_members_that_leave_one_stays_where_too_few_voters_would_remain() {
 #[test]
 fn the_leader_removes_a_dead_member_when_an_operator_asks_for_it() {
     let mut cluster = Cluster::settled(3);
-    let (leader, follower) = (cluster.leader(), cluster.followers()[0]);
-    let (leader_id, id) = (cluster.id(leader), cluster.id(follower));
+    let leader = cluster.leader();
+    let follower = cluster.followers()[0];
+    let leader_id = cluster.id(leader);
+    let id = cluster.id(follower);
     cluster.world.watch.may_go(id);
     let remove = |at: usize, cluster: &mut Cluster, id, is_forced| {
         cluster.tell(at, |replica, now_ms| replica.remove(id, is_forced, now_ms))
@@ -370,8 +378,11 @@ fn the_leader_removes_a_dead_member_when_an_operator_asks_for_it() {
 #[test]
 fn a_follower_forwards_a_transfer_and_a_removal() {
     let mut cluster = Cluster::settled(3);
-    let (old, asked, next) = (cluster.leader(), cluster.followers()[0], cluster.followers()[1]);
-    let (id, to) = (cluster.id(old), Some(cluster.id(next)));
+    let old = cluster.leader();
+    let asked = cluster.followers()[0];
+    let next = cluster.followers()[1];
+    let id = cluster.id(old);
+    let to = Some(cluster.id(next));
     assert_eq!(cluster.tell(asked, |replica, now_ms| replica.request_transfer(to, now_ms)), Ok(id));
     cluster.run_for(500);
     assert_eq!(cluster.leader(), next);
@@ -400,8 +411,8 @@ fn a_majority_of_full_disks_refuses_values_and_takes_deletes() {
     }
     assert!(is_refused, "13 MB were written to full disks");
     // Both arrive at once. The value must not spoil the batch of the delete.
-    let (write, delete) =
-        (cluster.set(full[0], 0), cluster.ask(full[0], Call::Delete { key: Key(1) }));
+    let write = cluster.set(full[0], 0);
+    let delete = cluster.ask(full[0], Call::Delete { key: Key(1) });
     assert_eq!(cluster.answer(write), Return::NotDone);
     assert_eq!(cluster.answer(delete), Return::Read(None), "the key had no value");
     for key in 0..3 {
@@ -438,7 +449,8 @@ fn a_leader_with_the_only_full_disk_transfers_leadership() {
 #[test]
 fn writes_go_on_when_the_leaders_answers_were_lost_with_its_link() {
     let mut cluster = Cluster::settled(3);
-    let (leader, follower) = (cluster.leader(), cluster.followers()[0]);
+    let leader = cluster.leader();
+    let follower = cluster.followers()[0];
     cluster.world.network.block((leader, follower));
     for _ in 0..20 {
         cluster.set(follower, 0);

@@ -38,7 +38,8 @@ fn an_overloaded_cluster_answers_at_its_capacity_and_refuses_the_rest() {
     let before = cluster.write(0, 0);
 
     // Every 10 ms each member gets a put, and one in 50 comes from another client.
-    let (mut open, mut answered) = (VecDeque::new(), 0);
+    let mut open = VecDeque::new();
+    let mut answered = 0;
     for step in 0..STEPS + DEADLINE_MS as usize / 10 {
         let client = u8::from(step % 50 == 0);
         for at in (0..3).filter(|_| step < STEPS) {
@@ -85,7 +86,8 @@ fn a_stall_of_all_disks_stops_no_read_in_whatever_order_it_begins_and_ends() {
         let term = cluster.replica(leader).status().term;
 
         // One disk stalls first, and resumes last.
-        let (first, began_us) = ((leader + first) % 3, cluster.world.now_us);
+        let first = (leader + first) % 3;
+        let began_us = cluster.world.now_us;
         cluster.world.hosts[first].hung_until_us = began_us + 8_300_000;
         cluster.write(leader, 0);
         cluster.run_for(100);

@@ -12,8 +12,10 @@ use mokv::types::Revision;
 /// chosen one must not answer with the old value.
 fn read_in_a_minority(unheard: usize, reader: fn(usize, usize) -> usize) {
     let mut cluster = Cluster::settled(5);
-    let (old, followers) = (cluster.leader(), cluster.followers());
-    let (follower, new) = (followers[0], followers[1]);
+    let old = cluster.leader();
+    let followers = cluster.followers();
+    let follower = followers[0];
+    let new = followers[1];
     cluster.write(old, 0);
     cluster.run_for(100);
     for from in &followers[1..=unheard] {

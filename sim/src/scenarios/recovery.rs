@@ -20,7 +20,9 @@ impl Cluster {
     /// members are in `member`, and a tool adds new ones.
     pub(super) fn with_key(size: usize, founding: Founding, seed: u64) -> Cluster {
         let mut cluster = Cluster::planned(size, |plan| {
-            (plan.founding, plan.segment_bytes, plan.seed) = (founding, 32 << 10, seed);
+            plan.founding = founding;
+            plan.segment_bytes = 32 << 10;
+            plan.seed = seed;
             // No nemesis runs, but the tool does only in plans with a fault.
             plan.faults.extend((size > 1 && plan.is_managed()).then_some(Fault::Skew));
         })
@@ -115,7 +117,8 @@ fn old_members_stop_at_a_forced_one_and_resume_without_it() {
 #[test]
 fn a_force_is_refused_while_the_others_have_a_leader() {
     let mut cluster = Cluster::with_key(3, Founding::One, 0);
-    let (at, id) = (cluster.followers()[0], cluster.replica(0).status().cluster);
+    let at = cluster.followers()[0];
+    let id = cluster.replica(0).status().cluster;
     cluster.force(at);
     assert_eq!(cluster.refused(at), Remedy::Unforce);
     cluster.recover();
@@ -137,7 +140,8 @@ fn the_survivor_of_a_lost_majority_says_so_and_is_forced() {
 #[test]
 fn a_member_that_heals_is_not_forced_and_its_salvage_has_the_data() {
     let mut cluster = Cluster::with_key(3, Founding::Together, 0);
-    let (at, others) = (cluster.followers()[0], [cluster.leader(), cluster.followers()[1]]);
+    let at = cluster.followers()[0];
+    let others = [cluster.leader(), cluster.followers()[1]];
     let old = cluster.id(at);
     cluster.stop(at);
     cluster.world.hosts[at].disk.lose(mokv::storage::FileName::HardState);
@@ -164,7 +168,8 @@ fn damaged_files_outlast_the_healing_in_another_cluster() {
     let mut cluster = Cluster::with_key(3, Founding::One, 0);
     let backup = cluster.world.save(0).expect("it has data");
     (0..3).for_each(|_| _ = cluster.write(0, 0));
-    let (at, other) = (cluster.followers()[0], cluster.leader());
+    let at = cluster.followers()[0];
+    let other = cluster.leader();
     let old = cluster.id(at);
     cluster.run_for(200);
     cluster.world.corrupt(at, Lie::LostEnd);
@@ -301,13 +306,16 @@ fn a_restore_that_an_earlier_release_has_ignored_replaces_nothing_after_any_cras
     let strikes = |crash: &Crash| {
         let mut cluster = Cluster::beside_restore(false, true);
         let host = &mut cluster.world.hosts[0];
-        (host.restore, host.owes_restore, host.disk.planned_crash) = (None, false, Some(*crash));
+        host.restore = None;
+        host.owes_restore = false;
+        host.disk.planned_crash = Some(*crash);
         cluster.switch_on(0);
         assert!(cluster.served(0) > SAVED, "{crash:?}");
         cluster.stop(0);
         // A copy changes the times.
         let disk = &mut cluster.world.hosts[0].disk;
-        (disk.has_ignored_restore, disk.planned_crash) = (false, None);
+        disk.has_ignored_restore = false;
+        disk.planned_crash = None;
         cluster.switch_on(0);
         assert!(cluster.served(0) > SAVED, "{crash:?}");
         cluster.world.watch.counts[Seen::CrashInDirectory] > 0
@@ -389,7 +397,8 @@ fn restored_copies_that_expect_each_other_form_one_cluster() {
 #[test]
 fn a_removed_member_returns_after_the_deletion_of_member() {
     let mut cluster = Cluster::with_key(3, Founding::Majority, 0);
-    let (at, leader) = (cluster.followers()[0], cluster.leader());
+    let at = cluster.followers()[0];
+    let leader = cluster.leader();
     let old = cluster.id(at);
     cluster.stop(at);
     cluster.world.empty(at, "member");

@@ -21,7 +21,8 @@ const REPORT_MS: u64 = 1_000;
 
 fn limited(max_memory_bytes: usize) -> Cluster {
     let cluster = Cluster::planned(3, |plan| {
-        (plan.max_memory_bytes, plan.history_ms) = (max_memory_bytes, HISTORY_MS);
+        plan.max_memory_bytes = max_memory_bytes;
+        plan.history_ms = HISTORY_MS;
         plan.snapshot_log_bytes = 8 * HISTORY_BYTES as u64;
         plan.appends = 256;
     });
@@ -84,7 +85,8 @@ fn the_resident_memory_of_the_leader_counts_on_every_member() {
 fn a_leader_whose_memory_is_full_does_not_make_a_waived_quota_apply() {
     let mut cluster = limited(MEMORY_BYTES);
     fill(&mut cluster, |cluster| cluster.replica(0).store().payload_bytes() > MEMORY_BYTES / 4);
-    let (leader, follower) = (cluster.leader(), cluster.followers()[0]);
+    let leader = cluster.leader();
+    let follower = cluster.followers()[0];
     let resident = mokv::replica::Input::ResidentMemory(2 * MEMORY_BYTES);
     cluster.tell(leader, |replica, _| replica.input(resident, 0));
     cluster.world.hosts[follower].quota_bytes = Some(VALUE_BYTES);
@@ -97,7 +99,8 @@ fn a_leader_whose_memory_is_full_does_not_make_a_waived_quota_apply() {
 #[test]
 fn a_follower_without_memory_falls_behind_and_catches_up() {
     let mut cluster = limited(MEMORY_BYTES);
-    let (leader, short) = (cluster.leader(), cluster.followers()[0]);
+    let leader = cluster.leader();
+    let short = cluster.followers()[0];
     fill(&mut cluster, |cluster| cluster.replica(0).store().payload_bytes() > MEMORY_BYTES / 4);
     cluster.tell(short, |replica, _| {
         replica.input(mokv::replica::Input::ResidentMemory(2 * MEMORY_BYTES), 0)
@@ -116,7 +119,8 @@ fn a_follower_without_memory_falls_behind_and_catches_up() {
 #[test]
 fn a_follower_without_memory_takes_few_values_until_its_snapshot_is_written() {
     let mut cluster = limited(MEMORY_BYTES);
-    let (leader, short) = (cluster.leader(), cluster.followers()[0]);
+    let leader = cluster.leader();
+    let short = cluster.followers()[0];
     // Its log stays fast, so only the lack of memory can hold entries back.
     cluster.world.hosts[short].disk.set_snapshot_delay(2_000_000);
     fill(&mut cluster, |cluster| cluster.has_file(short, ".local"));
@@ -198,7 +202,8 @@ fn the_history_fits_the_smallest_voter() {
 /// Returns a cluster with more than [`MEMORY_BYTES`] of history, and a snapshot after each `log_bytes`.
 fn with_long_history(size: usize, log_bytes: usize) -> Cluster {
     let mut cluster = Cluster::planned(size, |plan| {
-        (plan.history_ms, plan.snapshot_log_bytes) = (100 * HISTORY_MS, log_bytes as u64);
+        plan.history_ms = 100 * HISTORY_MS;
+        plan.snapshot_log_bytes = log_bytes as u64;
     })
     .settle();
     cluster.world.workload.set_value_bytes(5 * VALUE_BYTES);
@@ -268,7 +273,8 @@ fn one_full_disk_costs_the_others_no_history() {
 #[test]
 fn a_member_whose_log_is_full_answers_deletes() {
     let mut cluster = limited(usize::MAX);
-    let (leader, full) = (cluster.leader(), cluster.followers()[0]);
+    let leader = cluster.leader();
+    let full = cluster.followers()[0];
     cluster.world.hosts[full].disk.set_full(true);
     fill(&mut cluster, |cluster| {
         cluster.replica(leader).store().len() > cluster.replica(full).store().len() + 20
@@ -291,7 +297,8 @@ fn a_delete_in_a_refused_batch_gets_through() {
     // Requests that are sent together arrive together.
     let mut cluster = Cluster::planned(5, |plan| plan.latency_us = (500, 500)).settle();
     cluster.world.workload.set_value_bytes(VALUE_BYTES);
-    let (follower, full) = (cluster.followers()[0], cluster.followers().split_off(1));
+    let follower = cluster.followers()[0];
+    let full = cluster.followers().split_off(1);
     full.iter().for_each(|at| cluster.world.hosts[*at].disk.set_full(true));
     fill(&mut cluster, |cluster| cluster.replica(follower).alarms().disk);
     let write = cluster.set(follower, 0);

@@ -49,7 +49,8 @@ fn fails_no_write(hand_over: fn(&mut Cluster, usize)) {
             Cluster::planned(3, |plan| (plan.seed, plan.appends) = (seed, 256)).settle();
         // Writes in flight have an unknown outcome when a link is established.
         cluster.run_for(1_000);
-        let (leader, mut writes) = (cluster.leader(), Vec::new());
+        let leader = cluster.leader();
+        let mut writes = Vec::new();
         for elapsed_ms in 0..80 {
             for at in 0..3 {
                 if cluster.world.hosts[at].server().is_some_and(|server| !server.is_stopping()) {
@@ -162,7 +163,9 @@ fn a_quiet_watch_outlasts_compactions() {
 #[test]
 fn slow_watchers_on_either_executor_get_every_event() {
     let mut cluster = Cluster::planned(1, |plan| {
-        (plan.part_bytes, plan.history_ms, plan.snapshot_log_bytes) = (2 << 10, 600_000, 8 << 20);
+        plan.part_bytes = 2 << 10;
+        plan.history_ms = 600_000;
+        plan.snapshot_log_bytes = 8 << 20;
         // Under an even seed, frequent progress notifications end each loan.
         plan.seed = 1;
     })
@@ -194,7 +197,8 @@ fn slow_watchers_on_either_executor_get_every_event() {
 #[test]
 fn a_watch_ends_as_compacted_if_a_snapshot_skips_its_event() {
     let mut cluster = super::snapshots::with_short_logs(3);
-    let (leader, follower) = (cluster.leader(), cluster.followers()[0]);
+    let leader = cluster.leader();
+    let follower = cluster.followers()[0];
     let stream = watch(&mut cluster, follower, "quiet", |_| {});
     cluster.cut_off(follower, true);
     // A single put could still be sent from its key.
@@ -213,7 +217,8 @@ fn a_watch_ends_as_compacted_if_a_snapshot_skips_its_event() {
 #[test]
 fn a_stream_that_requires_a_leader_outlasts_an_election_but_no_partition() {
     let mut cluster = Cluster::settled(3);
-    let (leader, follower) = (cluster.leader(), cluster.followers()[0]);
+    let leader = cluster.leader();
+    let follower = cluster.followers()[0];
     let stream = watch(&mut cluster, follower, "quiet", |rpc| rpc.head.requires_leader = true);
     cluster.stop(leader);
     cluster.run_for(5_000);

@@ -16,7 +16,8 @@ use mokv::types::HUNG_DISK_MS;
 const LARGE_BYTES: usize = 20_000;
 
 fn put(len_bytes: usize) -> Request {
-    let (key, value) = ("f".into(), vec![0; len_bytes].into());
+    let key = "f".into();
+    let value = vec![0; len_bytes].into();
     Request::Put(PutRequest { key, value, ..PutRequest::default() })
 }
 
@@ -37,7 +38,8 @@ fn sends_away(cluster: &mut Cluster, at: usize, stream: RequestId, reason: Unrea
     cluster.run_until("it sends clients away", |it| it.replica(at).sends_away() == Some(reason));
     assert!(!cluster.world.hosts[at].server().expect("it runs").service.is_ready());
     cluster.run_for(250);
-    let (error, began_us) = (Error::from(reason), cluster.world.now_us);
+    let error = Error::from(reason);
+    let began_us = cluster.world.now_us;
     let last = cluster.world.sessions.scripted[&stream].last();
     assert_matches!(last, Some(Reply::End(Err(it))) if *it == error);
     for request in [put(1), range(false), range(true), Request::Watch(WatchRequest::default())] {
@@ -60,7 +62,8 @@ fn serves_again(cluster: &mut Cluster, at: usize) {
 #[test]
 fn a_member_names_a_lost_majority_but_not_during_an_election() {
     let mut cluster = Cluster::settled(3);
-    let (leader, followers) = (cluster.leader(), cluster.followers());
+    let leader = cluster.leader();
+    let followers = cluster.followers();
     let is_lost = |it: &Cluster, at: usize| it.replica(at).unready() == Some(Unready::NoMajority);
     cluster.stop(leader);
     for _ in 0..300 {
@@ -87,7 +90,8 @@ fn calls_wait_out_a_brief_loss_of_the_majority_unless_they_require_a_leader() {
         cluster.run_for(1_500);
         assert_eq!(cluster.replica(at).unready(), Some(Unready::NoMajority));
         let calls = [put(1), range(false)].map(|request| open(&mut cluster, at, request));
-        let (stream, mut strict) = (watch(&mut cluster, at), Rpc::new(0, put(1)));
+        let stream = watch(&mut cluster, at);
+        let mut strict = Rpc::new(0, put(1));
         strict.head.requires_leader = true;
         let strict = cluster.world.open(at, strict);
         cluster.run_for(50);
@@ -158,7 +162,8 @@ fn early_in_an_outage_only_the_refusals_that_go_retries_come_slowly() {
         rpc.head.requires_leader = requires_leader;
         rpc.head.timeout_ms = timeout_ms;
 
-        let (call, began_us) = (cluster.world.open(at, rpc), cluster.world.now_us);
+        let call = cluster.world.open(at, rpc);
+        let began_us = cluster.world.now_us;
         let error = cluster.finish(call).expect_err("there is no majority");
         let took_ms = (cluster.world.now_us - began_us) / 1_000;
         assert!(took_ms.abs_diff(delay_ms) < 15, "{agent} gets {error:?} after {took_ms} ms");
@@ -170,7 +175,8 @@ fn early_in_an_outage_only_the_refusals_that_go_retries_come_slowly() {
 fn a_leader_whose_large_messages_are_dropped_gives_way() {
     for size in [3, 5] {
         let mut cluster = Cluster::settled(size);
-        let (leader, followers) = (cluster.leader(), cluster.followers());
+        let leader = cluster.leader();
+        let followers = cluster.followers();
         followers.iter().for_each(|at| cluster.world.network.narrow((leader, *at)));
         open(&mut cluster, leader, put(LARGE_BYTES));
         cluster.run_for(10);
@@ -184,7 +190,8 @@ fn a_leader_whose_large_messages_are_dropped_gives_way() {
 #[test]
 fn a_leader_that_gave_way_returns_soon_if_no_other_can_win() {
     let mut cluster = Cluster::settled(3);
-    let (leader, followers) = (cluster.leader(), cluster.followers());
+    let leader = cluster.leader();
+    let followers = cluster.followers();
     cluster.stop(followers[1]);
     cluster.world.network.narrow((leader, followers[0]));
     open(&mut cluster, leader, put(LARGE_BYTES));
@@ -200,7 +207,8 @@ fn a_leader_stays_while_its_entries_wait_for_disks_or_slow_links() {
         let mut cluster = Cluster::planned(3, |plan| plan.speeds = speeds).settle();
         // The followers get all that is committed.
         cluster.run_for(1_000);
-        let (leader, until_us) = (cluster.leader(), cluster.world.now_us + hung_ms * 1_000);
+        let leader = cluster.leader();
+        let until_us = cluster.world.now_us + hung_ms * 1_000;
         let term = cluster.replica(leader).status().term;
         cluster.followers().iter().for_each(|at| cluster.world.hosts[*at].hung_until_us = until_us);
         assert_eq!(error_of(&mut cluster, leader, put(10 * LARGE_BYTES)), None);
@@ -213,7 +221,8 @@ fn a_leader_stays_while_its_entries_wait_for_disks_or_slow_links() {
 fn a_follower_that_gets_or_stores_no_entries_sends_its_clients_away() {
     for is_hung in [false, true] {
         let mut cluster = Cluster::settled(3);
-        let (leader, at) = (cluster.leader(), cluster.followers()[0]);
+        let leader = cluster.leader();
+        let at = cluster.followers()[0];
         let stream = watch(&mut cluster, at);
         match is_hung {
             true => cluster.world.hosts[at].hung_until_us = u64::MAX,
@@ -229,7 +238,8 @@ fn a_follower_that_gets_or_stores_no_entries_sends_its_clients_away() {
 fn a_leader_whose_disk_hangs_gives_way_as_soon_as_the_others_can_commit() {
     for is_down in [true, false] {
         let mut cluster = Cluster::settled(3);
-        let (leader, away) = (cluster.leader(), cluster.followers()[0]);
+        let leader = cluster.leader();
+        let away = cluster.followers()[0];
         match is_down {
             true => cluster.stop(away),
             false => cluster.world.hosts[away].hung_until_us = u64::MAX,
@@ -272,11 +282,15 @@ fn a_hung_member_that_none_can_replace_is_unready_and_keeps_its_clients_and_leas
 #[test]
 fn snapshots_do_not_hide_that_a_followers_writes_are_dropped() {
     let mut cluster = Cluster::planned(3, |plan| {
-        (plan.snapshot_log_bytes, plan.retained_log_bytes) = (8 << 10, 1 << 10);
-        (plan.segment_bytes, plan.chunk_bytes, plan.appends) = (64 << 10, 64 << 10, 1);
+        plan.snapshot_log_bytes = 8 << 10;
+        plan.retained_log_bytes = 1 << 10;
+        plan.segment_bytes = 64 << 10;
+        plan.chunk_bytes = 64 << 10;
+        plan.appends = 1;
     })
     .settle();
-    let (leader, at) = (cluster.leader(), cluster.followers()[0]);
+    let leader = cluster.leader();
+    let at = cluster.followers()[0];
     cluster.world.network.narrow((at, leader));
     open(&mut cluster, at, put(LARGE_BYTES));
     let has_handed_over = (0..30).any(|_| {
@@ -290,12 +304,14 @@ fn snapshots_do_not_hide_that_a_followers_writes_are_dropped() {
 #[test]
 fn a_follower_whose_large_writes_are_dropped_sends_its_clients_away() {
     let mut cluster = Cluster::settled(3);
-    let (leader, at) = (cluster.leader(), cluster.followers()[0]);
+    let leader = cluster.leader();
+    let at = cluster.followers()[0];
     (0..3).for_each(|other| cluster.world.network.narrow((at, other)));
     open(&mut cluster, at, put(LARGE_BYTES));
     cluster.run_until("another leads", |it| it.world.leader().is_some_and(|it| it != leader));
     cluster.run_until("it is ready", |it| it.replica(at).is_serving());
-    let (next, stream) = (cluster.leader(), watch(&mut cluster, at));
+    let next = cluster.leader();
+    let stream = watch(&mut cluster, at);
     let write = open(&mut cluster, at, put(LARGE_BYTES));
     sends_away(&mut cluster, at, stream, Unready::Undelivered);
     let result = cluster.finish(write);
@@ -307,7 +323,8 @@ fn a_follower_whose_large_writes_are_dropped_sends_its_clients_away() {
 #[test]
 fn a_leader_that_receives_no_large_writes_is_asked_to_hand_over() {
     let mut cluster = Cluster::settled(3);
-    let (leader, at) = (cluster.leader(), cluster.followers()[0]);
+    let leader = cluster.leader();
+    let at = cluster.followers()[0];
     (0..3).for_each(|other| cluster.world.network.narrow((other, leader)));
     let errors = [(); 2].map(|()| error_of(&mut cluster, at, put(LARGE_BYTES)));
     cluster.run_until("it is ready", |it| it.replica(at).is_serving());
@@ -325,7 +342,8 @@ fn fill_follower(cluster: &mut Cluster, leader: usize, at: usize) {
 #[test]
 fn a_follower_whose_disk_alone_is_full_sends_its_clients_away() {
     let mut cluster = Cluster::settled(3);
-    let (leader, at) = (cluster.leader(), cluster.followers()[0]);
+    let leader = cluster.leader();
+    let at = cluster.followers()[0];
     cluster.write(leader, 0);
     let stream = watch(&mut cluster, at);
     fill_follower(&mut cluster, leader, at);
@@ -364,7 +382,8 @@ fn disks_can_be_replaced_as_quickly_as_the_members_become_ready() {
 #[test]
 fn a_leader_whose_disk_alone_fills_up_refuses_no_value() {
     let mut cluster = Cluster::settled(3);
-    let (leader, other) = (cluster.leader(), cluster.followers()[0]);
+    let leader = cluster.leader();
+    let other = cluster.followers()[0];
     cluster.run_for(2_000);
     cluster.world.hosts[leader].disk.set_full(true);
     (0..100).for_each(|_| assert_eq!(error_of(&mut cluster, other, put(LARGE_BYTES)), None));
@@ -373,7 +392,8 @@ fn a_leader_whose_disk_alone_fills_up_refuses_no_value() {
 
 /// Hands the leadership to a follower, and fills its disk before it has led for a second.
 fn young_full_leader(cluster: &mut Cluster) -> (usize, usize) {
-    let (before, leader) = (cluster.leader(), cluster.followers()[0]);
+    let before = cluster.leader();
+    let leader = cluster.followers()[0];
     cluster.transfer(before, leader);
     cluster.world.hosts[leader].disk.set_full(true);
     (leader, before)
@@ -407,7 +427,8 @@ fn a_full_leader_sends_the_values_of_its_clients_away_before_it_has_handed_over(
 #[test]
 fn a_full_member_sends_values_away_during_an_election() {
     let mut cluster = Cluster::settled(3);
-    let (leader, full) = (cluster.leader(), cluster.followers()[0]);
+    let leader = cluster.leader();
+    let full = cluster.followers()[0];
     fill_follower(&mut cluster, leader, full);
     cluster.cut_off(full, true);
     cluster.run_until("it knows no leader", |it| it.replica(full).raft().leadership().1.is_none());
@@ -424,7 +445,8 @@ fn equally_full_members_keep_their_new_leader_and_refuse_values() {
         }
         cluster.run_for(3_000 + phase_ms);
         // After this restart, the two followers report their room at different times.
-        let (leader, at) = (cluster.leader(), cluster.followers()[0]);
+        let leader = cluster.leader();
+        let at = cluster.followers()[0];
         cluster.restart(at);
         cluster.run_for(3_000);
         cluster.stop(leader);

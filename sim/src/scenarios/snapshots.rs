@@ -121,7 +121,8 @@ fn first_contents(cluster: &mut Cluster, at: usize) -> Contents {
 #[test]
 fn a_server_reports_no_contents_while_it_recovers_them() {
     let mut cluster = with_short_logs(3);
-    let (leader, follower) = (cluster.leader(), cluster.followers()[0]);
+    let leader = cluster.leader();
+    let follower = cluster.followers()[0];
     let written = cluster.write(follower, 0);
     cluster.cut_off(follower, true);
     cluster.run_for(2_000);
@@ -151,11 +152,15 @@ fn a_server_reports_no_contents_while_it_recovers_them() {
 /// Returns a cluster with 200 kB of values, and a follower that has received a part of its snapshot.
 fn in_transfer() -> (Cluster, usize) {
     let mut cluster = Cluster::planned(3, |plan| {
-        (plan.snapshot_log_bytes, plan.retained_log_bytes) = (8 << 10, 0);
-        (plan.has_long_logs, plan.chunk_bytes, plan.history_ms) = (true, 4 << 10, 0);
+        plan.snapshot_log_bytes = 8 << 10;
+        plan.retained_log_bytes = 0;
+        plan.has_long_logs = true;
+        plan.chunk_bytes = 4 << 10;
+        plan.history_ms = 0;
     })
     .settle();
-    let (leader, follower) = (cluster.leader(), cluster.followers()[0]);
+    let leader = cluster.leader();
+    let follower = cluster.followers()[0];
     cluster.stop(follower);
     cluster.run_for(1_000);
     (0..400).for_each(|key| put(&mut cluster, leader, key % 100));
@@ -189,7 +194,8 @@ fn a_transfer_resumes_after_its_window_is_lost() {
 #[test]
 fn a_snapshot_has_the_versions_that_are_compacted_while_it_is_written() {
     let mut cluster = Cluster::planned(1, |plan| {
-        (plan.snapshot_log_bytes, plan.history_ms) = (64 << 10, 0);
+        plan.snapshot_log_bytes = 64 << 10;
+        plan.history_ms = 0;
     })
     .settle();
     // The invariants compare each snapshot with the model.

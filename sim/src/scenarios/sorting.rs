@@ -75,7 +75,8 @@ fn a_restart_sorts_the_keys_of_its_snapshot_and_its_log_in_steps() {
 #[test]
 fn a_new_member_and_one_that_has_served_sort_a_received_snapshot_beside_raft() {
     let mut cluster = settled(3, LOG_BYTES);
-    let (leader, follower) = (cluster.leader(), cluster.followers()[0]);
+    let leader = cluster.leader();
+    let follower = cluster.followers()[0];
     cluster.cut_off(follower, true);
     cluster.create_scattered();
     cluster.run_for(1_000);

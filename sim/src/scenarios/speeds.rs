@@ -14,8 +14,10 @@ const THIN_LINKS: Speeds =
 
 fn settled(size: usize, speeds: Speeds) -> Cluster {
     let mut cluster = Cluster::planned(size, |plan| {
-        (plan.speeds, plan.founding) = (speeds, Founding::Together);
-        (plan.append_bytes, plan.appends) = (256 << 10, 256);
+        plan.speeds = speeds;
+        plan.founding = Founding::Together;
+        plan.append_bytes = 256 << 10;
+        plan.appends = 256;
     });
     cluster.run_for(80_000);
     cluster.settle()
@@ -31,7 +33,8 @@ fn the_slowest_machines_form_a_cluster_keep_their_leader_and_replace_it_in_one_e
         [(1, Speeds::SLOWEST), (3, Speeds::SLOWEST), (5, Speeds::SLOWEST), (3, SLOW_DISKS)]
     {
         let mut cluster = settled(size, speeds);
-        let (leader, before) = (cluster.leader(), term(&cluster));
+        let leader = cluster.leader();
+        let before = term(&cluster);
         for round in 0..20 {
             let asked: Vec<_> = (0..size).map(|at| cluster.set(at, 0)).collect();
             cluster.run_for(300);
@@ -53,7 +56,8 @@ fn the_slowest_machines_form_a_cluster_keep_their_leader_and_replace_it_in_one_e
 #[test]
 fn a_fast_candidate_waits_for_the_vote_of_a_slow_disk() {
     let mut cluster = Cluster::settled(3);
-    let (leader, before) = (cluster.leader(), term(&cluster));
+    let leader = cluster.leader();
+    let before = term(&cluster);
     let [fast, slow] = [(leader + 1) % 3, (leader + 2) % 3];
     cluster.world.hosts[slow].hung_until_us = cluster.world.now_us + 4_000_000;
     cluster.world.network.block((leader, slow));
@@ -66,7 +70,8 @@ fn a_fast_candidate_waits_for_the_vote_of_a_slow_disk() {
 #[test]
 fn a_leader_with_a_stalled_disk_stays_if_all_disks_stall() {
     let mut cluster = Cluster::settled(3);
-    let (leader, before) = (cluster.leader(), term(&cluster));
+    let leader = cluster.leader();
+    let before = term(&cluster);
     for at in 0..3 {
         let stall_us = if at == leader { 4_000_000 } else { 2_000_000 };
         cluster.world.hosts[at].hung_until_us = cluster.world.now_us + stall_us;
@@ -79,7 +84,8 @@ fn a_leader_with_a_stalled_disk_stays_if_all_disks_stall() {
 #[test]
 fn reads_and_heartbeats_overtake_a_large_value() {
     let mut cluster = settled(3, THIN_LINKS);
-    let (leader, before) = (cluster.leader(), term(&cluster));
+    let leader = cluster.leader();
+    let before = term(&cluster);
     let put = mokv::proto::etcdserverpb::PutRequest {
         key: "large".into(),
         value: vec![0; 30_000].into(),
@@ -88,8 +94,8 @@ fn reads_and_heartbeats_overtake_a_large_value() {
     let rpc = crate::rpc::Rpc::new(0, mokv::service::Request::Put(put));
     let writing = cluster.world.open(leader, rpc);
     cluster.run_for(100);
-    let (reading, began_us) =
-        (cluster.ask(leader, Call::Get { key: Key(0) }), cluster.world.now_us);
+    let reading = cluster.ask(leader, Call::Get { key: Key(0) });
+    let began_us = cluster.world.now_us;
     assert_eq!(cluster.answer(reading), Return::Read(None));
     assert!(cluster.world.now_us - began_us < 50_000);
     cluster.finish(writing).expect("it is written");
@@ -103,7 +109,8 @@ fn writes_resume_at_once_after_the_death_of_the_leader() {
         let mut cluster = Cluster::settled(size);
         cluster.write(0, 0);
         cluster.run_for(1_000);
-        let (leader, follower) = (cluster.leader(), cluster.followers()[0]);
+        let leader = cluster.leader();
+        let follower = cluster.followers()[0];
         // While sessions are active, a dead process may leave its connections open.
         cluster.world.sessions.phase = Phase::Closed;
         cluster.world.kill(leader);
@@ -119,7 +126,8 @@ fn followers_that_notice_a_death_together_do_not_split_their_votes() {
     for seed in 0..16 {
         let mut cluster = Cluster::planned(3, |plan| plan.seed = seed).settle();
         cluster.run_for(1_000);
-        let (before, leader) = (term(&cluster), cluster.leader());
+        let before = term(&cluster);
+        let leader = cluster.leader();
         cluster.world.sessions.phase = Phase::Closed;
         cluster.stop(leader);
         cluster.run_until("another leads", |cluster| cluster.world.leader().is_some());
@@ -130,7 +138,8 @@ fn followers_that_notice_a_death_together_do_not_split_their_votes() {
 #[test]
 fn a_vote_that_waits_for_a_slow_disk_is_replaced_by_a_later_one() {
     let mut cluster = Cluster::settled(3);
-    let (first, [second, slow]) = (cluster.leader(), [0, 1].map(|n| cluster.followers()[n]));
+    let first = cluster.leader();
+    let [second, slow] = [0, 1].map(|n| cluster.followers()[n]);
     cluster.world.hosts[slow].hung_until_us = cluster.world.now_us + 900_000;
     cluster.write(first, 0);
     for (from, to) in [(first, second), (second, first), (first, second)] {
@@ -149,7 +158,8 @@ fn a_pause_of_all_members_causes_no_election() {
     for round in 0..20 {
         cluster.run_for(1_000 + 17 * round);
         for host in &mut cluster.world.hosts {
-            (host.stalled_until_us, host.wakes_by_timer) = (cluster.world.now_us + 2_000_000, true);
+            host.stalled_until_us = cluster.world.now_us + 2_000_000;
+            host.wakes_by_timer = true;
         }
         cluster.run_for(2_000);
     }
@@ -160,7 +170,8 @@ fn a_pause_of_all_members_causes_no_election() {
 #[test]
 fn a_leader_that_often_falls_silent_is_given_more_time() {
     let mut cluster = Cluster::settled(3);
-    let (leader, before) = (cluster.leader(), term(&cluster));
+    let leader = cluster.leader();
+    let before = term(&cluster);
     for silence_ms in [200, 330, 600, 1_100, 2_000] {
         cluster.world.hosts[leader].stalled_until_us = cluster.world.now_us + silence_ms * 1_000;
         cluster.run_for(silence_ms + 200);
@@ -174,7 +185,8 @@ fn a_leader_that_often_falls_silent_is_given_more_time() {
 fn a_large_value_deposes_no_leader_without_a_second_link() {
     let mut cluster = settled(3, THIN_LINKS);
     cluster.world.lacks_second_links = true;
-    let (leader, before) = (cluster.leader(), term(&cluster));
+    let leader = cluster.leader();
+    let before = term(&cluster);
     let set = mokv::proto::api::SetRequest { key: "large".into(), value: vec![0; 30_000].into() };
     cluster.call(leader, mokv::service::Request::Set(set));
     assert_eq!(term(&cluster), before);
@@ -196,9 +208,11 @@ fn a_proposal_of_an_earlier_term_is_not_applied() {
     use mokv::replica::{PeerMessage, Proposal};
     use mokv::types::{Command, EntryBuilder, EntryKind};
     let mut cluster = Cluster::settled(3);
-    let (leader, term) = (cluster.leader(), term(&cluster));
+    let leader = cluster.leader();
+    let term = term(&cluster);
     for (number, term, is_applied) in [(1, term - 1, false), (2, term, true)] {
-        let (mut batch, mut body) = (EntryBuilder::new(EntryKind::Commands, 0), Default::default());
+        let mut batch = EntryBuilder::new(EntryKind::Commands, 0);
+        let mut body = Default::default();
         batch.push(&Command::Set { key: "late".into(), value: "".into() });
         let commands = batch.body().to_vec().into();
         PeerMessage::Propose(Proposal { term, origin: 1, number, commands }).encode(&mut body);

@@ -77,7 +77,8 @@ fn a_transfer_prefers_a_voter_whose_disk_was_slow_to_one_that_is_behind() {
     cluster.world.hosts[1].log_hung_until_us = cluster.world.now_us + 1_300_000;
     cluster.write(0, 0);
     cluster.run_for(3_000);
-    let (slow, late) = (cluster.id(1), cluster.id(2));
+    let slow = cluster.id(1);
+    let late = cluster.id(2);
     let fitness = |cluster: &Cluster, id| cluster.replica(0).raft().rank_of(id).fitness;
     cluster.run_until("the leader knows", |cluster| fitness(cluster, slow) == Fitness::Slow);
 

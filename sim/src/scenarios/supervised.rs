@@ -14,7 +14,8 @@ use mokv::types::{ChangeKind, MemberChange};
 /// Returns three members under etcd's flags, each with key 0.
 fn supervised() -> Cluster {
     let mut cluster = Cluster::with_key(3, Founding::Majority, 0);
-    (cluster.world.is_fragile, cluster.world.watch.is_unattended) = (true, true);
+    cluster.world.is_fragile = true;
+    cluster.world.watch.is_unattended = true;
     cluster
 }
 
@@ -62,7 +63,8 @@ fn a_refused_force_is_spent_and_says_so() {
 /// Returns four stopped members with equal logs. If all are forced, each outranks those before it.
 fn stopped_by_rank() -> (Cluster, [usize; 4]) {
     let mut cluster = Cluster::with_key(4, Founding::Together, 0);
-    (cluster.world.is_fragile, cluster.world.watch.is_unattended) = (true, true);
+    cluster.world.is_fragile = true;
+    cluster.world.watch.is_unattended = true;
     let mut machines = [0, 1, 2, 3];
     machines.into_iter().for_each(|at| cluster.stop(at));
     machines.sort_by_key(|at| cluster.id(*at));
@@ -186,7 +188,8 @@ fn rehearse(cluster: &mut Cluster, originals: &[usize]) {
             assert_eq!(listed.map(|it| (it.peer_addr, it.rpc_addr)), Some(addrs));
 
             let replica = cluster.replica(asked);
-            let (servers, seats) = (replica.listed_servers(), replica.listed_seats());
+            let servers = replica.listed_servers();
+            let seats = replica.listed_seats();
             assert_eq!([servers.len(), seats.len()], [replica.servers().len(); 2]);
             let counts = [
                 servers.iter().filter(|server| !server.rpc_addr.is_empty()).count(),
@@ -240,7 +243,8 @@ fn a_copy_that_restarts_takes_no_other_copy_for_its_original() {
 #[test]
 fn empty_servers_do_not_fence_the_member_that_they_were_to_join() {
     let mut cluster = Cluster::with_key(1, Founding::Majority, 0);
-    (cluster.world.is_fragile, cluster.world.watch.is_unattended) = (true, true);
+    cluster.world.is_fragile = true;
+    cluster.world.watch.is_unattended = true;
     cluster.stop(0);
     (1..3).for_each(|_| _ = cluster.world.add_host());
     cluster.world.hosts.iter_mut().for_each(|it| (it.listed, it.may_bootstrap) = (3, true));
@@ -271,7 +275,8 @@ fn a_removed_member_that_is_forced_stops_no_other() {
 #[test]
 fn an_empty_server_at_the_url_of_a_removed_member_stays_out_until_a_tool_adds_it() {
     let mut cluster = supervised();
-    let (at, leader) = (cluster.followers()[0], cluster.leader());
+    let at = cluster.followers()[0];
+    let leader = cluster.leader();
     let old = cluster.id(at);
     cluster.stop(at);
     cluster.world.watch.may_go(old);
@@ -363,7 +368,8 @@ fn an_empty_server_needs_a_new_list_once_most_voters_have_moved() {
 fn an_emptied_first_member_without_seeds_waits_for_its_cluster_until_it_is_restarted() {
     for returns in [true, false] {
         let mut cluster = Cluster::with_key(3, Founding::One, 2);
-        (cluster.world.is_fragile, cluster.world.watch.is_unattended) = (true, true);
+        cluster.world.is_fragile = true;
+        cluster.world.watch.is_unattended = true;
         cluster.world.hosts[0].seeded = Some(vec![]);
         cluster.stop(2);
         cluster.stop(0);

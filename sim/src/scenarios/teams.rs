@@ -36,7 +36,8 @@ fn delete(key: &'static str) -> Request {
 #[test]
 fn a_full_prefix_stays_full_through_restarts_and_snapshots_until_any_member_deletes() {
     let mut cluster = super::snapshots::with_short_logs(3);
-    let (leader, behind) = (cluster.leader(), cluster.followers()[0]);
+    let leader = cluster.leader();
+    let behind = cluster.followers()[0];
     cluster.call(leader, put("a/1", 400));
     cluster.call(
         behind,
@@ -113,7 +114,9 @@ fn compact_after_other_writes(cluster: &mut Cluster, at: usize) -> i64 {
 #[test]
 fn a_quiet_watch_resumes_below_the_leaders_compaction_after_crashes_and_snapshots() {
     let mut cluster = Cluster::planned(3, |plan| {
-        (plan.seed, plan.history_ms, plan.snapshot_log_bytes) = (1, 1_000, 1);
+        plan.seed = 1;
+        plan.history_ms = 1_000;
+        plan.snapshot_log_bytes = 1;
     })
     .settle();
     for key in ["quiet", "changed", "deleted"] {

@@ -21,7 +21,8 @@ fn members_go_back_and_old_servers_join_until_the_upgrade_is_finished() {
     let added = cluster.add();
     install(&mut cluster, added, OLD);
     cluster.run_until("the old server votes", |cluster| cluster.voters().contains(&added));
-    let (follower, old) = (cluster.followers()[0], vec![cluster.id(added)]);
+    let follower = cluster.followers()[0];
+    let old = vec![cluster.id(added)];
     assert_eq!(ask(&mut cluster, follower), Finishing::Older(old));
     assert!((0..4).all(|at| cluster.replica(at).stored_format() == OLD));
     install(&mut cluster, added, NEW);
@@ -67,7 +68,8 @@ fn the_way_back_stays_open_until_a_log_has_the_upgrade() {
 #[test]
 fn a_member_that_was_new_and_is_silent_keeps_the_way_back_open() {
     let mut cluster = upgraded(Some(DAY_MS));
-    let (leader, silent) = (cluster.leader(), cluster.followers()[0]);
+    let leader = cluster.leader();
+    let silent = cluster.followers()[0];
     cluster.run_for(DAY_MS - 10_000);
     cluster.stop(silent);
     cluster.run_for(20_000);
@@ -80,7 +82,8 @@ fn a_member_that_was_new_and_is_silent_keeps_the_way_back_open() {
 #[test]
 fn the_reply_of_a_member_that_has_died_since_does_not_count() {
     let mut cluster = upgraded(None);
-    let (leader, dead) = (cluster.leader(), cluster.followers()[0]);
+    let leader = cluster.leader();
+    let dead = cluster.followers()[0];
     assert_matches!(ask(&mut cluster, leader), Finishing::Silent(_));
     cluster.run_for(100);
     cluster.stop(dead);
@@ -133,7 +136,8 @@ fn the_day_begins_anew_with_a_leader_a_rollback_and_a_long_silence() {
 fn a_member_that_goes_back_after_its_reply_stops_before_it_stores_the_new_format() {
     for needs_snapshot in [false, true] {
         let mut cluster = upgraded(None);
-        let (leader, late) = (cluster.leader(), cluster.followers()[0]);
+        let leader = cluster.leader();
+        let late = cluster.followers()[0];
         ask(&mut cluster, leader);
         cluster.run_for(100);
         cluster.world.network.block((leader, late));
@@ -156,7 +160,8 @@ fn a_member_that_goes_back_after_its_reply_stops_before_it_stores_the_new_format
 #[test]
 fn an_outdated_member_gets_no_entry_and_no_vote_until_it_is_upgraded() {
     let mut cluster = Cluster::settled(3);
-    let (leader, old) = (cluster.leader(), cluster.followers()[0]);
+    let leader = cluster.leader();
+    let old = cluster.followers()[0];
     restart_in_generation(&mut cluster, old, Profile::OLDEST_GENERATION - 1);
     let stored = cluster.replica(old).status().last_index;
 
@@ -197,7 +202,8 @@ fn an_outdated_server_joins_once_it_is_upgraded() {
 fn the_history_of_a_log_in_the_first_format_begins_with_its_upgrade() {
     let set = |value: &'static str| Command::Set { key: "a".into(), value: value.into() };
     let delete = Command::Delete { key: "missing".into() };
-    let (mut store, mut model) = (Store::new(0, false, usize::MAX), Model::default());
+    let mut store = Store::new(0, false, usize::MAX);
+    let mut model = Model::default();
 
     for command in [set("1"), set("2"), delete, Command::Upgrade(NEW), set("3")] {
         assert_eq!(store.apply(&command), model.apply(&command), "{command:?}");
@@ -220,9 +226,12 @@ fn upgraded(finish_after_ms: Option<u64>) -> Cluster {
 /// Returns the same after `change` to the plan.
 pub(super) fn upgraded_with(finish_after_ms: Option<u64>, change: fn(&mut Plan)) -> Cluster {
     let mut cluster = Cluster::planned(3, |plan| {
-        (plan.faults, plan.founding) = ([Fault::Upgrade].into(), Founding::Together);
-        (plan.finish_after_ms, plan.dead_after_ms) = (finish_after_ms, 0);
-        (plan.snapshot_log_bytes, plan.retained_log_bytes) = (8 << 10, 0);
+        plan.faults = [Fault::Upgrade].into();
+        plan.founding = Founding::Together;
+        plan.finish_after_ms = finish_after_ms;
+        plan.dead_after_ms = 0;
+        plan.snapshot_log_bytes = 8 << 10;
+        plan.retained_log_bytes = 0;
         plan.segment_bytes = 32 << 10;
         change(plan);
     })

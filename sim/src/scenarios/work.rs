@@ -22,7 +22,8 @@ fn filled() -> (Cluster, usize) {
 }
 
 fn delete_all() -> Request {
-    let (key, range_end) = ("many/".into(), "many0".into());
+    let key = "many/".into();
+    let range_end = "many0".into();
     Request::DeleteRange(DeleteRangeRequest { key, range_end, prev_kv: false })
 }
 
@@ -30,7 +31,8 @@ fn delete_all() -> Request {
 fn a_delete_that_outlasts_the_election_timeout_deposes_no_leader() {
     let (mut cluster, leader) = filled();
     let term = |cluster: &Cluster| (0..3).map(|at| cluster.replica(at).status().term).max();
-    let (before, began_us) = (term(&cluster), cluster.world.now_us);
+    let before = term(&cluster);
+    let began_us = cluster.world.now_us;
     cluster.world.plan.work_us = WORK_US;
     cluster.call(leader, delete_all());
     assert!(cluster.world.now_us - began_us >= KEYS * WORK_US, "the work takes its time");

@@ -116,7 +116,8 @@ impl Server {
                 .push(Action::Later { after_us: timeout_ms * 1_000, input: Input::Deadline(id) });
         }
         let envelope = Envelope::new(rpc.head.clone(), rpc.request.clone(), TxnLimits::DEFAULT);
-        let (buffer, unsent) = (BytesMut::new(), Vec::new());
+        let buffer = BytesMut::new();
+        let unsent = Vec::new();
         self.calls.insert(
             id,
             Open {
@@ -280,8 +281,8 @@ impl Server {
     }
 
     fn end(&mut self, id: CallId, result: Result<(), Error>, turn: &mut Turn<'_>) {
-        let (request, mut open) =
-            (request_of(id), self.calls.remove(&id).expect("the call is open"));
+        let request = request_of(id);
+        let mut open = self.calls.remove(&id).expect("the call is open");
         open.send_grant(request, turn);
 
         // The checks concern the kind of a refusal, and not its words.

@@ -108,7 +108,8 @@ impl Server {
 
     /// Sends a message of the service. The store must not have changed since the service sent gets.
     pub(super) fn send_to_worker(&mut self, to: usize, message: Message, turn: &mut Turn<'_>) {
-        let (store, layout) = (self.service.replica().store(), self.mesh.layout);
+        let store = self.service.replica().store();
+        let layout = self.mesh.layout;
         let shard_hash = matches!(message, Message::LookUp(_))
             .then(|| store.state_hash_of(|key| layout.owner(key) == to));
 
@@ -118,7 +119,8 @@ impl Server {
 
     /// Compares the shards with the store, if that is due and all changes have been sent.
     pub(super) fn compare_shards(&mut self, turn: &mut Turn<'_>) {
-        let (store, layout) = (self.service.replica().store(), self.mesh.layout);
+        let store = self.service.replica().store();
+        let layout = self.mesh.layout;
         let has_backlog = |worker| self.service.has_backlog_for(worker);
         if !self.is_comparison_due || store.is_paused() || layout.workers().any(has_backlog) {
             return;

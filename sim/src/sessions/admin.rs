@@ -142,7 +142,8 @@ impl Admin {
         }
         for name in [ROOT].iter().chain(self.users) {
             let Some(user) = rights.users.get(*name) else {
-                let (name, password) = ((*name).into(), self.password());
+                let name = (*name).into();
+                let password = self.password();
                 let request = pb::AuthUserAddRequest { name, password, ..Default::default() };
                 return Some(Request::UserAdd(request));
             };
@@ -156,7 +157,8 @@ impl Admin {
 
     /// Draws a change.
     fn change(&mut self, rights: &Rights) -> Option<Request> {
-        let (name, role) = (pick(self.users, &mut self.prng), pick(&ROLES, &mut self.prng));
+        let name = pick(self.users, &mut self.prng);
+        let role = pick(&ROLES, &mut self.prng);
         Some(match self.prng.below(48) {
             0 => Request::AuthDisable(pb::AuthDisableRequest {}),
             1..3 => Request::UserDelete(pb::AuthUserDeleteRequest { name: name.into() }),

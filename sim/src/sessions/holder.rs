@@ -155,7 +155,8 @@ impl Holder {
         if self.calls.values().filter(|it| LOCKING.contains(&it.method)).count() >= MAX_CANDIDATES {
             return;
         }
-        let (name, value) = (Bytes::from(LOCK), self.prng.below(2).to_string().into());
+        let name = Bytes::from(LOCK);
+        let value = self.prng.below(2).to_string().into();
         let request = match self.prng.below(5) {
             0..3 => Request::Lock(LockRequest { name, lease }),
             _ => Request::Campaign(CampaignRequest { name, lease, value }),
@@ -204,7 +205,8 @@ impl Holder {
     }
 
     fn sent(&self, world: &World) -> Sent {
-        let (lease, model) = (self.lease.unwrap_or(0), world.watch.model());
+        let lease = self.lease.unwrap_or(0);
+        let model = world.watch.model();
         Sent {
             lease,
             at_us: world.now_us,
@@ -304,10 +306,8 @@ fn holds(
 
 /// Checks that the key of a candidate was deleted during its call.
 fn lost_key(sent: Sent, model: &Model) -> Result<(), String> {
-    let (key, filters) = (
-        lock_key(LOCK.as_bytes(), sent.lease),
-        vec![pb::watch_create_request::FilterType::Noput.into()],
-    );
+    let key = lock_key(LOCK.as_bytes(), sent.lease);
+    let filters = vec![pb::watch_create_request::FilterType::Noput.into()];
     let deletes = pb::WatchCreateRequest {
         key,
         filters,

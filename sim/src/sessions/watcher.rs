@@ -221,7 +221,8 @@ impl Watched {
                 .take_if(|_| event.prev_kv.is_none() && Some(revision_of(event)) <= self.created);
         }
         if events != expected {
-            let (got, expected) = (outline(events), outline(&expected));
+            let got = outline(events);
+            let expected = outline(&expected);
             return Err(format!(
                 "watch {watch_id} gets {got} for revisions {next} to {last}, not {expected}"
             ));

@@ -16,12 +16,15 @@ impl World {
             "copies are made once"
         );
         let clone = |from: &usize| {
-            let (image, identity) = (self.hosts[*from].disk.copy(), self.hosts[*from].identity);
+            let image = self.hosts[*from].disk.copy();
+            let identity = self.hosts[*from].identity;
             let at = self.provide_host();
             let host = &mut self.hosts[at];
             host.disk.set_plan(DiskPlan::default());
             host.disk.paste(&image);
-            (host.copy_of, host.identity, host.listed) = (Some(*from), identity, 0);
+            host.copy_of = Some(*from);
+            host.identity = identity;
+            host.listed = 0;
             self.watch.counts.add(Seen::CopiedDirectory);
             at
         };

@@ -70,7 +70,8 @@ impl Etcd {
     /// Lets a member catch up, and commit its database.
     pub(crate) fn store(&self, world: &mut World, at: usize) {
         let saved = world.listed_for(at, &self.states[self.states.len() - 1]);
-        let (origin, etcd_id) = (saved.origin ^ u64::from(self.committed), at as u64 + 1);
+        let origin = saved.origin ^ u64::from(self.committed);
+        let etcd_id = at as u64 + 1;
         let host = &mut world.hosts[at];
         let urls = vec![host.peer_url()];
         host.disk.store_as_etcd(self.committed, Saved { origin, etcd_id, urls, ..saved });

@@ -107,7 +107,8 @@ impl World {
                 let from = self.hosts[host].identity.expect("a process that dials has an identity");
                 let format = self.hosts[host].latest_format;
                 let input = Input::Replica(replica::Input::PeerLinked(from, format));
-                let (host, life) = (to.host, Some(to.life));
+                let host = to.host;
+                let life = Some(to.life);
                 self.plan_event(round_trip_us, Event::Arrive { host, life, input });
             }
             None => {
@@ -144,7 +145,8 @@ impl World {
             false => self.plan.seed % 4 == 2,
         };
         if is_refused {
-            let (after_us, life) = (self.network.round_trip_us((host, to)), self.hosts[host].life);
+            let after_us = self.network.round_trip_us((host, to));
+            let life = self.hosts[host].life;
             let input = Input::Replica(replica::Input::DialRefused(peer));
             self.plan_event(after_us, Event::Arrive { host, life: Some(life), input });
         }
@@ -161,7 +163,8 @@ impl World {
         if !self.network.connects((host, to)) || self.hosts[to].stalled_until_us > self.now_us {
             return;
         }
-        let (mut answer, mut foreign) = (replica::Input::DialFailed(peer), None);
+        let mut answer = replica::Input::DialFailed(peer);
+        let mut foreign = None;
         if let Some(cluster) = dialer.cluster().filter(|it| Some(*it) != acceptor.cluster()) {
             let name = self.hosts[host].addr().ip();
             let dial = ForeignDial { cluster, from: dialer.id, to: peer, host: name.to_string() };
@@ -174,7 +177,8 @@ impl World {
         }
         let after_us = self.network.round_trip_us((host, to));
         for (host, input) in foreign.into_iter().chain([(host, answer)]) {
-            let (life, input) = (Some(self.hosts[host].life), Input::Replica(input));
+            let life = Some(self.hosts[host].life);
+            let input = Input::Replica(input);
             self.plan_event(after_us, Event::Arrive { host, life, input });
         }
     }
@@ -186,7 +190,8 @@ impl World {
         let is_named = server.is_some_and(|it| it.id == peer && it.cluster().is_none());
         let cluster = self.hosts[host].server().and_then(|server| server.cluster());
         if let Some(cluster) = cluster.filter(|_| is_named && self.network.connects((host, to))) {
-            let (after_us, life) = (self.network.delay_us(), Some(self.hosts[to].life));
+            let after_us = self.network.delay_us();
+            let life = Some(self.hosts[to].life);
             let input = Input::Replica(replica::Input::NamedBy(cluster));
             self.plan_event(after_us, Event::Arrive { host: to, life, input });
         }

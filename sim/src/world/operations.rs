@@ -62,7 +62,8 @@ impl Restore {
 
     fn saved(&self, unix_ms: u64, listed: usize, others: Vec<Seat>) -> Saved {
         let target = Target { bump: Bump { least: self.least_bump, unix_ms }, ..self.target };
-        let (file, quiet) = (Cursor::new(self.backup.file.clone()), |_, _, _| {});
+        let file = Cursor::new(self.backup.file.clone());
+        let quiet = |_, _, _| {};
         let backup = backup::Backup::open(file, false, usize::MAX, &quiet).expect("it is intact");
         let origin = backup.origin(&target);
         let parts = backup.restore(&target, quiet).and_then(|(_, parts)| parts.collect());
@@ -86,7 +87,8 @@ impl World {
     /// Saves the last state before any damage in a folder, as `--salvage` does.
     pub(crate) fn salvage(&self, at: usize, dir: &str) -> Option<Backup> {
         let disk = &self.hosts[at].disk;
-        let (files, cluster) = (disk.folder(dir), disk.holding(dir)?.cluster);
+        let files = disk.folder(dir);
+        let cluster = disk.holding(dir)?.cluster;
         let found = salvage(&files, false).ok().filter(|it| it.last() > Index(0))?;
         let mut state = Rebuilt::new(cluster, 1);
         if found.snapshot.index > Index(0) {
@@ -106,7 +108,8 @@ impl World {
     pub(crate) fn order_restore(&mut self, backup: Backup, listed: &[usize]) -> Restore {
         let members = if listed.is_empty() { self.plan.expected() } else { listed.len() };
         let genesis = self.watch.expect_restore(backup.source, members, listed.is_empty());
-        let (target, listed) = (Target::unlimited(Kind::Mokv), listed.to_vec());
+        let target = Target::unlimited(Kind::Mokv);
+        let listed = listed.to_vec();
         let least_bump = if listed.is_empty() { Bump::DEFAULT_LEAST } else { 0 };
         Restore { backup, target, least_bump, genesis, listed }
     }
@@ -115,7 +118,8 @@ impl World {
     #[cfg(test)]
     pub(crate) fn order_bumped_restore(&mut self, backup: Backup, listed: &[usize]) -> Restore {
         let genesis = self.watch.expect_restore(backup.source, listed.len(), true);
-        let (target, listed) = (Target::unlimited(Kind::Mokv), listed.to_vec());
+        let target = Target::unlimited(Kind::Mokv);
+        let listed = listed.to_vec();
         Restore { backup, target, least_bump: Bump::DEFAULT_LEAST, genesis, listed }
     }
 
@@ -152,9 +156,12 @@ impl World {
     /// Moves what `etcdutl` has written to this folder.
     pub(crate) fn add_etcdutl_files(&mut self, at: usize, restore: &Restore, dir: &str) {
         self.say(|| format!("n{} has the files of etcdutl in {dir}", at + 1));
-        let (saved, host) = (self.listed_for(at, restore), &mut self.hosts[at]);
+        let saved = self.listed_for(at, restore);
+        let host = &mut self.hosts[at];
         host.disk.restore_as_etcdutl(dir, saved);
-        (host.restore, host.owes_restore, host.refusal) = (Some(restore.genesis), true, None);
+        host.restore = Some(restore.genesis);
+        host.owes_restore = true;
+        host.refusal = None;
     }
 
     /// Returns the database of etcd on one machine.
@@ -188,7 +195,8 @@ impl World {
         host.refusal = None;
         if path.is_empty() || host.disk.home() == Home::Member {
             host.lost_disks += 1;
-            (host.owes_restore, host.unresolved_until_us) = (false, 0);
+            host.owes_restore = false;
+            host.unresolved_until_us = 0;
             // If it could bootstrap while the others are unreachable, it would create a second cluster.
             host.may_bootstrap &= !self.watch.has_cluster() || self.watch.is_unattended;
             if !path.is_empty() {
@@ -221,7 +229,8 @@ impl World {
         }
         for (host, (image, identity)) in self.hosts.iter_mut().zip(copies.hosts) {
             host.disk.paste(&image);
-            (host.identity, host.is_retired) = (identity, false);
+            host.identity = identity;
+            host.is_retired = false;
             self.watch.counts.add(Seen::CopiedDirectory);
         }
         self.watch.roll_back(copies.records);

@@ -31,7 +31,8 @@ impl World {
 
     /// Adds a machine without data or a process.
     pub(super) fn provide_host(&mut self) -> usize {
-        let (number, has) = (self.hosts.len(), |fault| self.plan.has(fault));
+        let number = self.hosts.len();
+        let has = |fault| self.plan.has(fault);
         let clock = Clock::draw(has(Fault::Drift), has(Fault::Skew), &mut self.prng);
         let disk = SimDisk::new(self.prng.next_u64(), disk_plan(&self.plan, number));
         self.hosts.push(Host::new(number, disk, clock, &self.plan));

@@ -61,7 +61,8 @@ impl World {
             panic!("only a start advances");
         };
         let now_ms = host.clock.steady_ms(self.now_us);
-        let (own, ip) = (host.peer_addr(), host.addr().ip());
+        let own = host.peer_addr();
+        let ip = host.addr().ip();
         let is_translated = host.peer_flags == PeerFlags::Translated;
         let is_own = |name: &str| {
             !is_translated
@@ -222,18 +223,21 @@ impl World {
         if launch.facts.restored.is_some() {
             identity.cluster = identity.cluster.map(of_copy);
         }
-        let (id, is_new) = (identity.node, self.hosts[at].identity != Some(identity.node));
+        let id = identity.node;
+        let is_new = self.hosts[at].identity != Some(identity.node);
         if is_new {
             self.forget_server(at);
         }
         let host = &mut self.hosts[at];
-        (host.identity, host.refusal) = (Some(id), None);
+        host.identity = Some(id);
+        host.refusal = None;
         host.outcome.clone_from(&launch.recovery);
         host.disk.enter(launch.home, is_new);
         // The launch has only the terms of the entries.
         let found = Storage::recover(host.disk.files(), self.plan.segment_bytes);
         let entries = found.expect("the start has read it").map_or_default(|it| it.entries);
-        let (hard_state, snapshot) = (launch.recovered.hard_state, &launch.recovered.snapshot);
+        let hard_state = launch.recovered.hard_state;
+        let snapshot = &launch.recovered.snapshot;
         assert_eq!(launch.recovered.stored.count(), entries.len() as u64, "the log is whole");
         self.watch.starts(identity, (hard_state, snapshot, &entries), host.restore);
         self.watch.has_setting(id, host.is_non_voter, is_new && snapshot.index == Index(0));
@@ -314,7 +318,8 @@ impl World {
         if let Ending::Blank(None) = ending {
             self.forgets_cluster(at, cluster);
         }
-        let (home, segment_bytes) = (self.hosts[at].disk.home(), self.plan.segment_bytes);
+        let home = self.hosts[at].disk.home();
+        let segment_bytes = self.plan.segment_bytes;
         let result = self.in_dir(at, |dir| startup::end(dir, home, id, ending, segment_bytes));
         let quarantine = result.and_then(Result::ok);
         let is_recorded = quarantine.is_some();
@@ -362,7 +367,8 @@ impl World {
     pub(super) fn healed(&mut self, at: usize) {
         let host = &self.hosts[at];
         let Process::Running(server) = &host.process else { return };
-        let (identity, home) = (server.service.replica().storage().identity(), host.disk.home());
+        let identity = server.service.replica().storage().identity();
+        let home = host.disk.home();
         self.delete_quarantines(at, |dir| startup::awaited_quarantines(dir, home, Some(identity)));
 
         if let Process::Running(server) = &mut self.hosts[at].process {

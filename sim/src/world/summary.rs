@@ -28,11 +28,9 @@ fn state_of(host: &Host) -> String {
 }
 
 fn running_state(server: &Server) -> String {
-    let (status, storage, gossip) = (
-        server.service.replica().status(),
-        server.service.replica().storage(),
-        server.service.replica().gossip(),
-    );
+    let status = server.service.replica().status();
+    let storage = server.service.replica().storage();
+    let gossip = server.service.replica().gossip();
     let voters = server.service.replica().servers().into_iter().filter(|member| member.is_voter);
     let voters: Vec<String> = voters.map(|member| member.name).collect();
     format!(

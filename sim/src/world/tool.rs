@@ -58,7 +58,8 @@ impl World {
         let refused =
             self.hosts.iter().filter(|host| is_guarded && !host.is_retired).filter(is_refused);
         for url in Vec::from_iter(refused.map(Host::peer_url)) {
-            let (kind, id) = (ChangeKind::AddVoter.into(), self.prng.next_u64());
+            let kind = ChangeKind::AddVoter.into();
+            let id = self.prng.next_u64();
             let change = MemberChange { kind, id, peer_urls: vec![url], ..MemberChange::default() };
             self.tell(leader, Input::Change(Box::new(change)));
         }
@@ -66,7 +67,8 @@ impl World {
 
     /// Returns the next step for the server of a machine.
     fn change_for(&mut self, at: usize, seats: &[Seat]) -> Option<(ChangeKind, u64, Vec<String>)> {
-        let (host, url) = (&self.hosts[at], self.hosts[at].peer_url());
+        let host = &self.hosts[at];
+        let url = self.hosts[at].peer_url();
         let is_active = self.sessions.phase == Phase::Active;
         // The tool is slow while there are faults, so that they meet each state.
         let mut is_time = |one_in| is_active && self.prng.below(one_in) == 0;
@@ -103,7 +105,8 @@ impl World {
     pub(crate) fn expel(&mut self, node: NodeId) {
         for at in 0..self.hosts.len() {
             let Some(server) = self.hosts[at].server() else { continue };
-            let (kind, id) = (ChangeKind::Remove.into(), server.service.replica().member_id(node));
+            let kind = ChangeKind::Remove.into();
+            let id = server.service.replica().member_id(node);
             self.tell(
                 at,
                 Input::Change(Box::new(MemberChange { kind, id, ..MemberChange::default() })),

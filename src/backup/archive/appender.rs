@@ -163,7 +163,8 @@ impl Appender {
             let (Some(front), Some(foreign)) = (&mut self.front, &self.foreign) else {
                 return Ok(());
             };
-            let (own, tip) = (front.head.extent, foreign.head.extent);
+            let own = front.head.extent;
+            let tip = foreign.head.extent;
             if front.head.cluster != foreign.head.cluster {
                 return Err(leave(DIFFERENT_CLUSTER));
             } else if own.start.revision >= tip.end.revision {
@@ -233,7 +234,8 @@ impl Appender {
 
     fn pass(&mut self) {
         let front = self.front.take().expect("a segment was taken");
-        (self.passed, self.passed_revision) = (self.passed + 1, front.head.extent.last());
+        self.passed = self.passed + 1;
+        self.passed_revision = front.head.extent.last();
     }
 
     /// Takes the result of a store, or `None` if it is unknown. Returns the size of the new tip.

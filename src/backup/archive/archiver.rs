@@ -154,7 +154,8 @@ struct NextBase {
 impl NextBase {
     fn retry(&mut self, now: Now, stage: Stage) {
         self.pause_ms = (self.pause_ms * 2).clamp(BASE_PAUSES_MS.0, BASE_PAUSES_MS.1);
-        (self.stage, self.due_ms) = (stage, now.mono_ms + self.pause_ms);
+        self.stage = stage;
+        self.due_ms = now.mono_ms + self.pause_ms;
     }
 }
 
@@ -480,7 +481,8 @@ impl<S: Spool> Archiver<S> {
         let Some(tip) = self.appender.tip.filter(|_| now.mono_ms >= self.next_base.due_ms) else {
             return;
         };
-        let (steady_ms, is_stuck) = (self.known.steady.at(now), self.is_stuck(now));
+        let steady_ms = self.known.steady.at(now);
+        let is_stuck = self.is_stuck(now);
         let interval_ms = MAX_BASE_INTERVAL_MS.min(self.retention_ms().unwrap_or(u64::MAX) / 2);
         let is_due = self.base().is_none_or(|base| {
             self.checked.log_bytes >= base.bytes.max(MIN_LOG_BYTES)
@@ -488,8 +490,8 @@ impl<S: Spool> Archiver<S> {
                 // This holds for a base of format 1, whose log a check does not read.
                 || steady_ms >= base.steady_ms + interval_ms
         });
-        let (Appender { lineage, continuity, first_state, .. }, next) =
-            (&self.appender, &mut self.next_base);
+        let Appender { lineage, continuity, first_state, .. } = &self.appender;
+        let next = &mut self.next_base;
         let is_watching = self.watch == Watch::Open && !self.follower.is_comparing();
         let is_joined = *continuity == Continuity::Same;
         let is_ready =
@@ -498,8 +500,10 @@ impl<S: Spool> Archiver<S> {
         let is_ready = is_ready && self.appender.base_era <= tip.extent.era;
         match next.stage {
             Stage::Idle if is_watching && (is_ready || is_stuck) => {
-                (next.stage, next.replaces) = (Stage::Downloading, is_stuck);
-                (next.lineage, next.watched_until) = (self.follower.lineage, u64::MAX);
+                next.stage = Stage::Downloading;
+                next.replaces = is_stuck;
+                next.lineage = self.follower.lineage;
+                next.watched_until = u64::MAX;
                 self.actions.push_back(Action::Download);
             }
             // The spool is full too, and a download needs a watch.
@@ -508,7 +512,8 @@ impl<S: Spool> Archiver<S> {
             Stage::Downloaded(base) if is_stuck => {
                 let base = Base { era: tip.extent.era + 1, steady_ms, ..base };
                 next.stage = Stage::Uploading(base);
-                let (expired_tip, expired_base) = (tip.into(), self.checked.newest);
+                let expired_tip = tip.into();
+                let expired_base = self.checked.newest;
                 self.actions.push_back(Action::Run(Job::Replace {
                     base,
                     expired_tip,
@@ -535,7 +540,8 @@ impl<S: Spool> Archiver<S> {
     fn advance_timers(&mut self, now: Now) {
         let tip = self.appender.tip;
         if let Some(tip) = tip.filter(|_| self.follower.has_matched && !self.is_own) {
-            (self.is_own, self.prune.due_ms) = (true, 0);
+            self.is_own = true;
+            self.prune.due_ms = 0;
             let changed = self.flag_ms.filter(|it| Some(*it) != tip.retention_ms);
             self.actions
                 .extend(changed.map(|it| Action::Report(Notice::Retention(tip.retention_ms, it))));
@@ -588,7 +594,8 @@ impl<S: Spool> Archiver<S> {
             End::Compacted(revision) => known.compacted = Some((self.timeline, revision)),
             End::Leave(_) => drop(known.left.insert(self.timeline)),
         }
-        (self.ending, self.has_ended) = (Some(end.clone()), true);
+        self.ending = Some(end.clone());
+        self.has_ended = true;
         self.actions.push_back(Action::End(end, known));
     }
 }

@@ -153,8 +153,8 @@ impl Catalog {
     ) -> Result<Catalog, Error> {
         let oldest = bases.iter().map(|it| it.revision).min().unwrap_or(0);
         links.dedup_by(|later, earlier| earlier.covers(later));
-        let (timeline, (spans, losses, tip, trusts_seams, blocked, runs)) =
-            (timeline.clone(), Default::default());
+        let timeline = timeline.clone();
+        let (spans, losses, tip, trusts_seams, blocked, runs) = Default::default();
         let mut catalog = Catalog {
             timeline,
             bases,
@@ -179,12 +179,15 @@ impl Catalog {
     /// Completes the extents from the end back to the revision `oldest`. Drops the other links, and those
     /// that are lost or do not fit.
     fn read_heads(&mut self, oldest: u64) -> Result<(), Error> {
-        let (mut kept, mut budget, mut fronts) =
-            (self.links.len(), FORMAT_1_BUDGET.0, BTreeMap::new());
+        let mut kept = self.links.len();
+        let mut budget = FORMAT_1_BUDGET.0;
+        let mut fronts = BTreeMap::new();
         let mut last_kept = 0;
         for at in (0..self.links.len()).rev() {
-            let (mut link, next) = (self.links[at], self.links.get(kept).map(|it| it.extent));
-            let (start, is_adjacent) = (link.extent.start, last_kept == at + 1);
+            let mut link = self.links[at];
+            let next = self.links.get(kept).map(|it| it.extent);
+            let start = link.extent.start;
+            let is_adjacent = last_kept == at + 1;
             match next {
                 Some(next) if next.start.revision <= oldest => break,
                 Some(_) if link.is_known => {}
@@ -202,8 +205,8 @@ impl Catalog {
                     let Some(head) = self.head(&link, fronts.remove(&start))? else { continue };
                     let cost = if link.bytes > FRONT_BYTES { FORMAT_1_BUDGET.1 } else { 1 };
                     budget = budget.saturating_sub(if head.is_format_1() { cost } else { 0 });
-                    (link.extent, link.is_known) =
-                        (if link.is_known { link.extent } else { head.extent }, true);
+                    link.extent = if link.is_known { link.extent } else { head.extent };
+                    link.is_known = true;
                     self.tip.get_or_insert(head);
                 }
             }
@@ -215,7 +218,8 @@ impl Catalog {
             if next.is_some() && link.extent.last() < oldest {
                 break;
             } else if next.is_none_or(fits) {
-                (kept, last_kept) = (kept - 1, at);
+                kept = kept - 1;
+                last_kept = at;
                 self.links[kept] = link;
             }
         }
@@ -261,7 +265,8 @@ impl Catalog {
                 Some(run) => *run = Extent { start: run.start, ..extent },
                 None => self.runs.push(extent),
             }
-            (expected, self.begin_ms) = (extent.end.revision, self.begin_ms.min(extent.from_ms));
+            expected = extent.end.revision;
+            self.begin_ms = self.begin_ms.min(extent.from_ms);
         }
     }
 
@@ -272,7 +277,8 @@ impl Catalog {
 
     fn find_spans(&mut self) {
         for base @ &Base { era, revision, time_ms, compacted, .. } in &self.bases {
-            let (first, run) = (Mark { revision, time_ms }, self.run_of(base));
+            let first = Mark { revision, time_ms };
+            let run = self.run_of(base);
             let current_ms = run.map_or(time_ms, |at| self.runs[at].current_ms);
             let span = Span { first, last: self.reach(base), current_ms, eras: (era, era), run };
             let continues = |earlier: &&mut Span| match run {

@@ -38,7 +38,8 @@ impl Digest {
 fn take(bytes: &mut Bytes) -> Option<KeyValue> {
     let mut rest = bytes.clone();
     while rest.has_remaining() {
-        let ((field, kind), context) = (decode_key(&mut rest).ok()?, DecodeContext::default());
+        let (field, kind) = decode_key(&mut rest).ok()?;
+        let context = DecodeContext::default();
         if field != FIELD {
             skip_field(kind, field, &mut rest, context).ok()?;
             bytes.clone_from(&rest);
@@ -46,7 +47,8 @@ fn take(bytes: &mut Bytes) -> Option<KeyValue> {
         }
         let mut event = Event::default();
         message::merge(kind, &mut event, &mut rest, context).ok()?;
-        let (is_put, pair) = (event.r#type() == EventType::Put, event.kv?);
+        let is_put = event.r#type() == EventType::Put;
+        let pair = event.kv?;
         *bytes = rest;
         return Some(match is_put {
             true => pair,
@@ -68,7 +70,9 @@ impl Events {
     /// Removes the first revision, and returns it without a copy. Returns `None` at the end, and at an
     /// invalid event, which stays.
     pub fn take_revision(&mut self) -> Option<(u64, Events)> {
-        let (mut rest, mut found, mut len) = (self.0.clone(), None, 0);
+        let mut rest = self.0.clone();
+        let mut found = None;
+        let mut len = 0;
         loop {
             let Some(event) = take(&mut rest) else {
                 len = rest.is_empty().then_some(self.0.len())?;
@@ -96,7 +100,8 @@ impl Events {
     }
 
     pub(super) fn digest(&self) -> Digest {
-        let (mut puts, mut deletes) = (BTreeMap::new(), 0);
+        let mut puts = BTreeMap::new();
+        let mut deletes = 0;
         for event in self.iter() {
             let checksum = u64::from(crc32fast::hash(&event.encode_to_vec())) + 1;
             if event.version > 0 {

@@ -113,7 +113,9 @@ impl Follower {
             None => true,
         };
         let can_compare = !self.is_compacted && self.previous.is_some_and(|it| it.digest.is_some());
-        (self.source, self.is_compacted, self.probe_due_ms) = (source, false, 0);
+        self.source = source;
+        self.is_compacted = false;
+        self.probe_due_ms = 0;
         if can_compare {
             self.compare_until_ms = Some(now.mono_ms + COMPARE_TIMEOUT_MS);
             return Ok(());
@@ -123,8 +125,10 @@ impl Follower {
         if has_hole {
             self.last = source.revision;
             let mut head = self.next_head();
-            (head.digest, head.extent.since) = (None, self.last);
-            (head.extent.from_ms, head.extent.to_ms) = (now.wall_ms, now.wall_ms);
+            head.digest = None;
+            head.extent.since = self.last;
+            head.extent.from_ms = now.wall_ms;
+            head.extent.to_ms = now.wall_ms;
             self.push(Segment::new(head, &Content::default()));
         }
         Ok(())
@@ -135,7 +139,8 @@ impl Follower {
         if self.needs_match {
             return Err("does not show the last archived revision");
         }
-        (self.compare_until_ms, self.has_matched) = (None, true);
+        self.compare_until_ms = None;
+        self.has_matched = true;
         self.lineage += u64::from(!is_proven);
         Ok(())
     }
@@ -171,10 +176,10 @@ impl Follower {
                 .leases
                 .extend(ids.into_iter().flatten().filter_map(|id| leases.get_key_value(&id)));
             let answered_ms = self.ahead.front().map_or(u64::MAX, |it| it.0.answered_ms);
-            let (time_ms, is_late) =
-                (arrival.wall_ms.min(answered_ms), revision <= self.source.revision);
-            (self.last, self.open_bytes) =
-                (revision, self.open_bytes + ITEM_BYTES + events.0.len());
+            let time_ms = arrival.wall_ms.min(answered_ms);
+            let is_late = revision <= self.source.revision;
+            self.last = revision;
+            self.open_bytes = self.open_bytes + ITEM_BYTES + events.0.len();
             self.open.changes.push(Change { time_ms, is_late, encoded: events.0 });
             self.close_due_ms.get_or_insert(arrival.mono_ms + PROBE_WAIT_MS);
         }
@@ -214,7 +219,8 @@ impl Follower {
             }
             let has_change = probe.revision + self.open.changes.len() as u64 > self.last;
             if has_change || mono_ms >= self.probe_due_ms {
-                (self.close_due_ms, self.probe_due_ms) = (Some(0), mono_ms + PROBE_INTERVAL_MS);
+                self.close_due_ms = Some(0);
+                self.probe_due_ms = mono_ms + PROBE_INTERVAL_MS;
             }
             let needed = self.count + u64::from(self.close_due_ms == Some(0));
             let is_full = self.claims.len() >= MAX_PROBES;
@@ -229,14 +235,17 @@ impl Follower {
     /// Returns the head for the revisions after the last closed segment.
     fn next_head(&self) -> Head {
         let mut head = Head::default();
-        (head.cluster, head.digest) = (self.source.cluster, self.previous.and_then(|it| it.digest));
-        (head.extent.end.revision, head.extent.era) = (self.last + 1, self.lineage);
+        head.cluster = self.source.cluster;
+        head.digest = self.previous.and_then(|it| it.digest);
+        head.extent.end.revision = self.last + 1;
+        head.extent.era = self.lineage;
         head.extent.begin_at(self.previous.map_or(Position::default(), |it| it.extent.end));
         head
     }
 
     fn push(&mut self, segment: Segment) {
-        (self.previous, self.count) = (Some(segment.head), self.count + 1);
+        self.previous = Some(segment.head);
+        self.count = self.count + 1;
         self.closed.push_back(segment);
     }
 

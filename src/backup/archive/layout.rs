@@ -187,7 +187,8 @@ impl Link {
             (0, 0) => format!("{:016}", start.revision),
             (0, _) => show(start),
             _ => {
-                let (end, start) = (show(end), show(start));
+                let end = show(end);
+                let start = show(start);
                 format!("{end}-{start}-{since}-{era}-{from_ms}-{to_ms}-{current_ms}-{level}.pack")
             }
         }
@@ -206,7 +207,8 @@ impl Link {
 
     /// Returns true if this is a pack with all of `other`.
     pub(super) fn covers(&self, other: &Link) -> bool {
-        let (Extent { start, end, .. }, other) = (self.extent, other.extent);
+        let Extent { start, end, .. } = self.extent;
+        let other = other.extent;
         self.level > 0 && (start..end).contains(&other.start) && other.end <= end
     }
 }
@@ -290,7 +292,8 @@ impl Timeline {
     /// # Errors
     /// When the bucket fails.
     pub fn bases(&self) -> io::Result<Vec<Base>> {
-        let (folder, mut bases) = (format!("timeline-{}/base", self.number), Vec::new());
+        let folder = format!("timeline-{}/base", self.number);
+        let mut bases = Vec::new();
         self.bucket.list(&folder, "", &mut |name, bytes| {
             let [revision, time_ms, users, era, compacted, steady_ms] = numbers(name);
             let compacted = if steady_ms == 0 { revision } else { compacted };
@@ -309,7 +312,8 @@ impl Timeline {
             (revision, 0) => format!("{:016}z", revision - 1),
             (revision, idle) => Link::segment(Position { revision, idle: idle - 1 }).name(),
         };
-        let (folder, mut links) = (format!("timeline-{}/log", self.number), Vec::new());
+        let folder = format!("timeline-{}/log", self.number);
+        let mut links = Vec::new();
         self.bucket
             .list(&folder, &after, &mut |name, bytes| links.extend(Link::parse(name, bytes)))?;
         links.sort_unstable_by_key(|it| {
@@ -360,7 +364,8 @@ impl Timeline {
     /// When the bucket fails, or has an object of a later release at this name.
     pub fn store(&self, segment: &Segment, previous: Option<Position>) -> Result<Stored, Error> {
         let Extent { start, mut end, .. } = segment.head.extent;
-        let (link, bytes) = (Link::segment(start), segment.encode());
+        let link = Link::segment(start);
+        let bytes = segment.encode();
         let mut stored = Stored::Created(bytes.len() as u64);
         if !self.bucket.create(&self.name(&link), bytes)? {
             let bytes = self.fetch(&[link], u64::MAX).remove(0)?;
@@ -405,7 +410,8 @@ impl Timeline {
         out: impl Write,
         progress: impl Fn(u64),
     ) -> Result<(), Error> {
-        let (name, mut decoder) = (self.base_name(base), GzDecoder::new(out));
+        let name = self.base_name(base);
+        let mut decoder = GzDecoder::new(out);
         let judge = |error: io::Error| match error.kind() {
             ErrorKind::InvalidInput | ErrorKind::UnexpectedEof | ErrorKind::WriteZero => {
                 Error::Damaged(name.clone(), error.to_string())

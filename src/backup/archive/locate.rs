@@ -25,7 +25,8 @@ impl Catalog {
                 found => found,
             },
         };
-        let (span, crossing) = (self.span_of(revision, era), self.usable_crossing(revision));
+        let span = self.span_of(revision, era);
+        let crossing = self.usable_crossing(revision);
         let last = span.map(|it| it.last).or(crossing.as_ref().map(|it| it.last));
         let last = last.ok_or_else(|| self.outside(revision))?;
         let asked_ms = if let Some(Moment::Time(it)) = moment { it } else { u64::MAX };
@@ -44,7 +45,8 @@ impl Catalog {
             (Ok(None), None) => span.map_or(last, |it| it.first).time_ms,
             (Err((first, error)), None) => return Err(self.broken(first, error)),
         };
-        let (timeline, cluster) = (self.timeline.number, self.cluster());
+        let timeline = self.timeline.number;
+        let cluster = self.cluster();
         let doubt = doubt.filter(|it| !it.is_brief());
         let mut point =
             Point { timeline, cluster, revision, time_ms, doubt, crossing, era, asked_ms };

@@ -56,8 +56,8 @@ impl Catalog {
 
     fn read_log(&self, first: u64, last: u64, has_probes: bool) -> Log {
         let is_wanted = |Link { extent, .. }: &&Link| {
-            let (start, end) =
-                (extent.start.revision.max(first), extent.end.revision.min(last + 1));
+            let start = extent.start.revision.max(first);
+            let end = extent.end.revision.min(last + 1);
             start < end || start == end && has_probes
         };
         let links = VecDeque::from_iter(self.links.iter().filter(is_wanted).copied());
@@ -135,13 +135,14 @@ impl Iterator for Log {
                     return Some(Err((first.min(link.extent.start.revision), error)));
                 }
             };
-            let (start, end) =
-                (segment.head.extent.start.revision, segment.head.extent.end.revision);
+            let start = segment.head.extent.start.revision;
+            let end = segment.head.extent.end.revision;
             if start > first {
                 self.segments.push_front((link, segment));
                 return Some(Err(self.skip_to(start)));
             } else if end > first || start == first && self.has_probes {
-                (self.next, self.listings) = (end, 0);
+                self.next = end;
+                self.listings = 0;
                 let content =
                     segment.content().map_err(|it| (start, self.timeline.damaged(&link, it)));
                 return Some(content.map(|Content { mut changes, leases, .. }| {

@@ -59,7 +59,9 @@ pub fn merge(timeline: &Timeline, fan_in: usize, from: Position) -> Result<Merge
     merge.fence = merge.fence.max(fence(&links));
     // A second archiver may still compare the newest segments with its own.
     let links = &links[..links.len().saturating_sub(fan_in.div_ceil(4))];
-    let (mut rest, mut count, mut pending) = (links, 0, None);
+    let mut rest = links;
+    let mut count = 0;
+    let mut pending = None;
     while let Some(first) = rest.first().filter(|_| count < MAX_GROUPS) {
         let mut bytes = first.bytes;
         let further = rest.array_windows().take(fan_in - 1).take_while(|[link, next]| {
@@ -164,7 +166,8 @@ impl Merge<'_> {
 
     /// Makes a pack of each unbroken part of a group.
     fn group(&mut self, group: &[Link]) -> Result<(), Error> {
-        let (objects, mut parts) = (self.timeline.fetch(group, u64::MAX), Vec::new());
+        let objects = self.timeline.fetch(group, u64::MAX);
+        let mut parts = Vec::new();
         if objects.iter().any(|it| matches!(it, Err(Error::Missing(_)))) {
             return Ok(());
         }
@@ -196,7 +199,8 @@ fn extent_of(segments: &[Segment]) -> Extent {
 
 /// Returns consecutive segments with the small ones joined.
 fn join<'a>(segments: impl Iterator<Item = &'a Segment>) -> Vec<Segment> {
-    let (mut joined, mut open) = (Vec::new(), None::<(Head, Content)>);
+    let mut joined = Vec::new();
+    let mut open = None::<(Head, Content)>;
     let close = |(head, content)| Segment::new(head, &content);
     for segment @ Segment { head: next, .. } in segments {
         let is_small = next.content_bytes < JOINED_BYTES / 2 && !next.extent.is_hole();

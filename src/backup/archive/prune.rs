@@ -352,7 +352,8 @@ pub(super) fn replace(
     base: &Base,
     mut backup: impl Read + Seek,
 ) -> Result<u64, Error> {
-    let (bases, links) = (timeline.bases()?, listed_before(timeline, tip.extent.start)?);
+    let bases = timeline.bases()?;
+    let links = listed_before(timeline, tip.extent.start)?;
     if Catalog::read(timeline, Some(Moment::END))?.tip != Some(tip)
         || bases.last() != newest.as_ref()
     {

@@ -144,7 +144,8 @@ impl Reader {
     pub fn age(&self) -> Option<(u32, u64, Option<u64>)> {
         let chosen = self.choose(None)?;
         let Catalog { timeline, spans, .. } = self.overlapping(chosen).unwrap_or(chosen);
-        let (time_ms, now_ms) = (spans.last()?.current_ms, timeline.bucket.now_ms());
+        let time_ms = spans.last()?.current_ms;
+        let now_ms = timeline.bucket.now_ms();
         let age_ms = (time_ms <= now_ms + TOLERANCE_MS).then(|| now_ms.saturating_sub(time_ms));
         Some((timeline.number, time_ms, age_ms))
     }
@@ -161,7 +162,8 @@ impl Reader {
         }
         self.check_not_gone_back(catalog)?;
 
-        let (mut found, mut missed) = (catalog.locate(at), String::new());
+        let mut found = catalog.locate(at);
+        let mut missed = String::new();
         for _ in 0..MAX_LISTINGS {
             match &found {
                 Err(Refusal { reason: Reason::Unreadable(Error::Missing(name)), .. })
@@ -189,7 +191,8 @@ impl Catalog {
     /// # Errors
     /// When no base and log that lead there can be read, or a seam between them cannot be crossed.
     pub fn backup(&self, point: &Point, host: &impl Host) -> Result<Backup, Refusal> {
-        let (mut lost, mut whole) = (BTreeMap::<Base, Error>::new(), None);
+        let mut lost = BTreeMap::<Base, Error>::new();
+        let mut whole = None;
         loop {
             let catalog = whole.as_ref().unwrap_or(self);
             // The state of another era is no replacement.
@@ -224,7 +227,8 @@ impl Catalog {
 
     /// Downloads and verifies a base.
     pub(super) fn open_base(&self, base: &Base, host: &impl Host) -> Result<Backup, Error> {
-        let (mut file, progress) = (host.scratch()?, host.progress());
+        let mut file = host.scratch()?;
+        let progress = host.progress();
         let out = BufWriter::with_capacity(1 << 20, &mut file);
         self.timeline.read_base(base, out, |bytes| progress("downloading", bytes, base.bytes))?;
         let backup = Backup::open(file, false, host.memory_bytes(), &progress);
@@ -253,9 +257,11 @@ impl Catalog {
         host: &impl Host,
     ) -> Result<Backup, Refusal> {
         let failed = |error: io::Error| self.broken(0, error.into());
-        let (file, progress) = (host.scratch().map_err(failed)?, host.progress());
+        let file = host.scratch().map_err(failed)?;
+        let progress = host.progress();
         let mut replayed = Replayed { file, parts: Vec::new(), next: 0, read_bytes: 0, bytes: 0 };
-        let (mut ttls, last) = (BTreeMap::new(), point.revision);
+        let mut ttls = BTreeMap::new();
+        let last = point.revision;
         let eras = point.crossing.as_ref().map_or(base.era..=base.era, |it| it.eras.clone());
         let total = self.log(base.revision + 1, last).left_bytes;
         for part in self.changes(base.revision + 1, last) {
@@ -272,8 +278,8 @@ impl Catalog {
                     .into_iter()
                     .filter(|(id, ttl_s)| *ttl_s > 0 && (is_whole || named.contains(id))),
             );
-            let (bytes, skipped) =
-                (segment.encode(), (first - segment.head.extent.start.revision) as usize);
+            let bytes = segment.encode();
+            let skipped = (first - segment.head.extent.start.revision) as usize;
             replayed.file.write_all(&bytes).map_err(failed)?;
             replayed.parts.push((bytes.len(), skipped..skipped + changes.len()));
             replayed.bytes += bytes.len() as u64;
@@ -304,7 +310,8 @@ impl Catalog {
     /// When the bucket fails.
     pub fn verify(&self, host: &impl Host, verified: &mut Verified) -> Result<(), Error> {
         let progress = host.progress();
-        let (mut losses, mut log) = (self.losses.clone(), self.whole_log());
+        let mut losses = self.losses.clone();
+        let mut log = self.whole_log();
         let total = log.left_bytes;
         while let Some(read) = log.next() {
             progress("verifying the log", total.saturating_sub(log.left_bytes), total);
@@ -346,7 +353,8 @@ struct Replayed<F> {
 
 impl<F: Read + Seek + Send + 'static> Changes for Replayed<F> {
     fn rewind(&mut self) -> io::Result<()> {
-        (self.next, self.read_bytes) = (0, 0);
+        self.next = 0;
+        self.read_bytes = 0;
         self.file.rewind()
     }
 
@@ -354,7 +362,8 @@ impl<F: Read + Seek + Send + 'static> Changes for Replayed<F> {
         let Some((len, wanted)) = self.parts.get(self.next).cloned() else { return Ok(None) };
         let mut bytes = vec![0; len];
         self.file.read_exact(&mut bytes)?;
-        (self.next, self.read_bytes) = (self.next + 1, self.read_bytes + len as u64);
+        self.next = self.next + 1;
+        self.read_bytes = self.read_bytes + len as u64;
         let content = Segment::take(&mut Bytes::from(bytes)).and_then(|it| it.known_content());
         let changes = content.map_err(io::Error::other)?.changes;
         Ok(Some(changes[wanted].iter().flat_map(|it| it.events()).collect()))

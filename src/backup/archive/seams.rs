@@ -87,7 +87,8 @@ impl Catalog {
                 Err(loss) if loss.is_loss() => continue,
                 Err(error) => return Err(self.broken(0, error)),
             };
-            let (mut keys, last) = (self.key_hashes(base, backup, host)?, next.revision);
+            let mut keys = self.key_hashes(base, backup, host)?;
+            let last = next.revision;
             let replayed = self.changes(base.revision + 1, last).try_for_each(|part| {
                 part?.changes.iter().flat_map(|it| it.events()).for_each(|it| keys.add(it));
                 Ok(())

@@ -98,7 +98,8 @@ impl Extent {
 
     /// Returns the extent that also has `next`.
     pub(super) fn join(self, next: Extent) -> Extent {
-        let (from_ms, to_ms) = (self.from_ms.min(next.from_ms), self.to_ms.max(next.to_ms));
+        let from_ms = self.from_ms.min(next.from_ms);
+        let to_ms = self.to_ms.max(next.to_ms);
         Extent { start: self.start, from_ms, to_ms, ..next }
     }
 
@@ -250,7 +251,9 @@ impl Head {
     pub(super) fn take(bytes: &mut Bytes) -> Result<Option<Head>, DecodeError> {
         let rest = bytes.strip_prefix(MAGIC).filter(|rest| rest.len() >= 16);
         let mut rest = rest.ok_or(Damaged("it does not begin as a segment"))?;
-        let (version, crc, len) = (rest.get_u32_le(), rest.get_u32_le(), { rest }.get_u32_le());
+        let version = rest.get_u32_le();
+        let crc = rest.get_u32_le();
+        let len = { rest }.get_u32_le();
         match version {
             0 => return Err(WRONG_CHECKSUM),
             1 => return Ok(None),
@@ -279,7 +282,8 @@ impl Segment {
     pub fn new(mut head: Head, content: &Content) -> Segment {
         let Content { changes, probes, .. } = content;
         let times = probes.iter().flat_map(|it| [it.sent_ms, it.answered_ms]);
-        let (times, extent) = (times.chain(changes.iter().map(|it| it.time_ms)), &mut head.extent);
+        let times = times.chain(changes.iter().map(|it| it.time_ms));
+        let extent = &mut head.extent;
         extent.from_ms = times.clone().min().unwrap_or(extent.from_ms);
         extent.to_ms = times.max().unwrap_or(extent.to_ms);
         extent.current_ms = probes.last().map_or(extent.current_ms, |it| it.sent_ms);
@@ -297,7 +301,8 @@ impl Segment {
         let mut head = Vec::new();
         head.put_u32_le(self.head.encoded_len() as u32);
         head.extend(self.head.encode_to_vec());
-        let (version, crc) = (VERSION.to_le_bytes(), crc32fast::hash(&head).to_le_bytes());
+        let version = VERSION.to_le_bytes();
+        let crc = crc32fast::hash(&head).to_le_bytes();
         [&MAGIC[..], &version, &crc, &head, &self.deflated].concat().into()
     }
 

@@ -62,7 +62,8 @@ impl Start {
 
         let (timeline, checked, needs_match) = match catalogs.iter().rposition(is_open) {
             Some(at) => {
-                let (own, newer) = (&catalogs[at], &catalogs[at + 1..]);
+                let own = &catalogs[at];
+                let newer = &catalogs[at + 1..];
                 let needs_match = newer.iter().any(|it| it.cluster() == own.cluster());
                 (own.timeline.clone(), Checked::of(own), needs_match)
             }

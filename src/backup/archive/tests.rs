@@ -30,7 +30,8 @@ fn timeline(seconds: impl IntoIterator<Item = u64>) -> (Arc<Memory>, Timeline) {
 }
 
 fn add_base(timeline: &Timeline, revision: u64) -> String {
-    let (time_ms, steady_ms) = (revision * 1000, revision * 1000);
+    let time_ms = revision * 1000;
+    let steady_ms = revision * 1000;
     let base = Base { revision, compacted: revision, time_ms, steady_ms, ..Base::default() };
     timeline.write_base(&base, &b"a backup"[..]).expect("it is up");
     timeline.base_name(&base)
@@ -133,7 +134,8 @@ fn a_lost_object_ends_a_span_and_is_named_with_the_nearest_revisions() {
     merge_all(&timeline, 4);
     let links = read(&timeline).links;
     for link in &links[..links.len() - 1] {
-        let (name, first) = (timeline.name(link), link.extent.start.revision);
+        let name = timeline.name(link);
+        let first = link.extent.start.revision;
         let bytes = memory.objects().remove(&name).expect("it is listed");
         assert_eq!(spans(&timeline), [(1, first - 1), (24, 24)]);
         let why =
@@ -161,7 +163,8 @@ fn pruning_keeps_an_earlier_base_in_place_of_a_damaged_one() {
 
 /// Returns a segment of format 1 with a revision that arrived at the second of its number.
 fn format_1(revision: u64) -> Bytes {
-    let (mut change, mut segment) = (Vec::new(), Vec::new());
+    let mut change = Vec::new();
+    let mut segment = Vec::new();
     uint64::encode(1, &(revision * 1000), &mut change);
     message::encode(3, &event(revision), &mut change);
     for (tag, number) in (1..).zip([1, revision, revision, 0, revision * 1000]) {

@@ -69,7 +69,8 @@ pub(super) fn find(catalog: &Catalog, time_ms: u64) -> Result<(u64, u64, Option<
     let links = links.map(|(at, link)| Evidence::of_extent(&link.extent, Kind::Object(at)));
     let bases = catalog.bases.iter().filter(|it| !is_bypassed(catalog, it, time_ms));
     let bases = bases.map(|it| Evidence::new(Kind::Reached, it.revision, it.era, it.time_ms));
-    let (evidence, now_ms) = (links.chain(bases).collect(), catalog.timeline.bucket.now_ms());
+    let evidence = links.chain(bases).collect();
+    let now_ms = catalog.timeline.bucket.now_ms();
     let mut search = Search { catalog, time_ms, now_ms, evidence, loss: None };
     search.bisect()?;
     let [nearest, reached, conflict, before, after] = loop {
@@ -119,7 +120,8 @@ impl Search<'_> {
         let links = &self.catalog.links;
         let mut unknown = Vec::from_iter((0..links.len()).filter(|at| !links[*at].is_known));
         while !unknown.is_empty() {
-            let (middle, count) = (unknown.len() / 2, self.evidence.len());
+            let middle = unknown.len() / 2;
+            let count = self.evidence.len();
             self.read(Kind::Object(unknown.remove(middle)))?;
             match self.evidence.get(count) {
                 Some(read) if read.from_ms <= self.time_ms => drop(unknown.drain(..middle)),
@@ -133,7 +135,8 @@ impl Search<'_> {
     /// Returns the indexes of the evidence that has, or may have: the nearest time before, the last revision
     /// that was reached, a later probe that contradicts it, and the probes before and after.
     fn decisive(&self) -> [Option<usize>; 5] {
-        let (time_ms, all) = (self.time_ms, self.evidence.iter().zip(0..));
+        let time_ms = self.time_ms;
+        let all = self.evidence.iter().zip(0..);
         let reached = all
             .clone()
             .filter(|(it, _)| !matches!(it.kind, Kind::NotPassed) && it.from_ms <= time_ms);

@@ -201,8 +201,9 @@ impl EtcdEncoder {
     fn end_pass(&mut self) {
         let len_bytes = self.writer.finish();
         if self.len_bytes.replace(len_bytes).is_none() {
-            (self.writer, self.bucket, self.last) =
-                (BoltWriter::new(Some(len_bytes)), 0, Default::default());
+            self.writer = BoltWriter::new(Some(len_bytes));
+            self.bucket = 0;
+            self.last = Default::default();
             self.records.swap(0, 1);
             (0..self.runs.len()).for_each(|run| self.advance(run, 0));
         }
@@ -214,7 +215,8 @@ impl EtcdEncoder {
             return self.visit_bump();
         };
         self.last = (revision, if revision == self.last.0 { self.last.1 + 1 } else { 0 });
-        let (mut key, mut item) = (place(revision, self.last.1), self.runs[run].item(position)?);
+        let mut key = place(revision, self.last.1);
+        let mut item = self.runs[run].item(position)?;
         if item.version == 0 {
             key.push(b't');
             item.mod_revision = 0;

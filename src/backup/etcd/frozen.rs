@@ -94,7 +94,9 @@ fn records<T>(
     name: &'static str,
     decode: impl Fn(Bytes, Bytes) -> Option<T>,
 ) -> Result<Vec<T>, Error> {
-    let (mut cursor, mut records, mut bytes) = (bucket(bolt, name)?, Vec::new(), 0);
+    let mut cursor = bucket(bolt, name)?;
+    let mut records = Vec::new();
+    let mut bytes = 0;
     while let Some((key, value)) = bolt.next(&mut cursor)? {
         bytes += size_of::<T>() + key.len() + value.len();
         let record = (bytes <= MAX_BUCKET_BYTES).then(|| decode(key, value)).flatten();

@@ -122,7 +122,8 @@ impl EtcdLog {
                 result => result?,
             }
             let frame @ 1.. = u64::from_le_bytes(header) else { break };
-            let (len_bytes, padding) = (frame << 8 >> 8, frame >> 56 & 7);
+            let len_bytes = frame << 8 >> 8;
+            let padding = frame >> 56 & 7;
             if len_bytes > MAX_RECORD_BYTES {
                 self.is_damaged = true;
                 break;
@@ -184,7 +185,8 @@ impl EtcdLog {
                 if (it.member_id, it.alarm()) == (FREEZE_MEMBER_ID, AlarmType::Corrupt) =>
             {
                 if it.action() == AlarmAction::Deactivate {
-                    (self.lifted, self.raised) = (self.lifted.or(Some(index)), None);
+                    self.lifted = self.lifted.or(Some(index));
+                    self.raised = None;
                 } else if it.action() == AlarmAction::Activate && !self.has_writes {
                     self.raised.get_or_insert(index);
                 }
@@ -215,7 +217,8 @@ mod tests {
                 (ENTRY, Entry { kind: 0, index, data }.encode_to_vec())
             };
             let alarm = |action: AlarmAction, member_id| {
-                let (action, alarm) = (action.into(), AlarmType::Corrupt.into());
+                let action = action.into();
+                let alarm = AlarmType::Corrupt.into();
                 entry(Some(Change::Alarm(AlarmRequest { action, member_id, alarm })))
             };
             let (kind, data) = match kind {
@@ -262,7 +265,8 @@ mod tests {
 
     #[test]
     fn only_the_end_of_the_last_file_may_be_torn() {
-        let (start, whole) = (file("raise:10").len() + 8, file("raise:10 lift:11"));
+        let start = file("raise:10").len() + 8;
+        let whole = file("raise:10 lift:11");
         let filled = |byte| [&whole[..start], &[byte; 64]].concat();
         assert!(keeps_freeze(&[&whole[..start + 1]]) && keeps_freeze(&[&filled(0)]));
         assert!(!keeps_freeze(&[&filled(0xff)]) && !keeps_freeze(&[&[0xff; 64]]));

@@ -107,12 +107,14 @@ impl<R: Read + Seek> Reader<R> {
              lack the last commit",
         );
         let warnings = warning.into_iter().chain(lost_commit).map(str::to_owned).collect();
-        let (bytes, compaction) = (len_bytes - len_bytes % SECTOR_BYTES, read_meta(&mut bolt)?);
+        let bytes = len_bytes - len_bytes % SECTOR_BYTES;
+        let compaction = read_meta(&mut bolt)?;
         let mut head = Head { warnings, bytes, compaction, ..Head::default() };
         let leases = read_leases(&mut bolt, max_memory_bytes)?;
         head.contents.leases = leases.len() as u64;
         let auth = read_auth(&mut bolt, &mut head, max_memory_bytes)?;
-        let (cluster, meta) = (ClusterId(0), SnapshotMeta::default());
+        let cluster = ClusterId(0);
+        let meta = SnapshotMeta::default();
         let mut front = vec![SnapshotPart::Header { cluster, meta, compacted: None, keys: 0 }];
         front.extend(auth.into_iter().map(SnapshotPart::Auth));
         front.extend(leases.chunks(PART_LEASES).map(|part| SnapshotPart::Leases(part.to_vec())));
@@ -147,7 +149,8 @@ impl<R: Read + Seek> PartReader for Reader<R> {
             return Ok(Some(part.clone()));
         }
         let Some(history) = &mut self.history else { return Ok(None) };
-        let (mut items, start) = (Vec::new(), self.bolt.read_bytes(&history.cursor));
+        let mut items = Vec::new();
+        let start = self.bolt.read_bytes(&history.cursor);
         while self.bolt.read_bytes(&history.cursor) < start + PIECE_BYTES
             && let Some(item) = history.next(&mut self.bolt)?
         {
@@ -203,15 +206,17 @@ impl History {
 
 /// Checks the SHA-256 of a file, and reads its history.
 pub(crate) fn inspect(mut file: impl Read + Seek) -> Result<Inspected, Error> {
-    let (len_bytes, mut oversized) = (file.seek(SeekFrom::End(0))?, OversizedKeys::default());
+    let len_bytes = file.seek(SeekFrom::End(0))?;
+    let mut oversized = OversizedKeys::default();
     let mut bolt = Bolt::open(file, len_bytes)?;
     check_hash(bolt.file(), len_bytes, &|_, _, _| {})?;
-    let (compacted, mut history) = (read_meta(&mut bolt)?.revision(), History::open(&mut bolt)?);
+    let compacted = read_meta(&mut bolt)?.revision();
+    let mut history = History::open(&mut bolt)?;
     while let Some(item) = history.next(&mut bolt)? {
         oversized.add(&item);
     }
-    let (revision, oversized) =
-        (history.revision.max(compacted).max(1), oversized.example().map(|it| it.0.clone()));
+    let revision = history.revision.max(compacted).max(1);
+    let oversized = oversized.example().map(|it| it.0.clone());
     Ok(Inspected { revision, compacted, kind: Kind::Etcd, oversized })
 }
 
@@ -234,7 +239,8 @@ fn check_hash(
         SHA256_OUTPUT_LEN => len_bytes - SHA256_OUTPUT_LEN as u64,
         _ => return Err(Error::Length),
     };
-    let (mut digest, mut piece) = (Context::new(&SHA256), vec![0; PIECE_BYTES.min(total) as usize]);
+    let mut digest = Context::new(&SHA256);
+    let mut piece = vec![0; PIECE_BYTES.min(total) as usize];
     file.rewind()?;
     for done in (0..total).step_by(piece.len()) {
         piece.truncate((total - done) as usize);
@@ -317,7 +323,8 @@ fn read_auth(
     max_bytes: usize,
 ) -> Result<Vec<AuthPart>, Error> {
     let contents = &mut head.contents;
-    let (mut cursor, mut revision) = (bucket(bolt, "auth")?, 1);
+    let mut cursor = bucket(bolt, "auth")?;
+    let mut revision = 1;
     while let Some((key, mut value)) = bolt.next(&mut cursor)? {
         match (&key[..], &value[..]) {
             (b"authEnabled", [flag @ (0 | 1)]) => contents.auth_enabled = *flag == 1,
@@ -328,7 +335,8 @@ fn read_auth(
     }
     let users = read_named(bolt, "authUsers", max_bytes, |user: &authpb::User| &user.name)?;
     let roles = read_named(bolt, "authRoles", max_bytes, |role: &authpb::Role| &role.name)?;
-    (contents.users, contents.roles) = (users.len() as u64, roles.len() as u64);
+    contents.users = users.len() as u64;
+    contents.roles = roles.len() as u64;
     let is_enabled = contents.auth_enabled;
     head.auth_revision = revision;
     let cause = match Auth::import(is_enabled, revision, users.clone(), roles.clone()) {
@@ -357,7 +365,9 @@ fn read_named<T: Message + Default>(
     max_bytes: usize,
     name_of: impl Fn(&T) -> &Bytes,
 ) -> Result<Vec<T>, Error> {
-    let (mut cursor, mut records, mut bytes) = (bucket(bolt, name)?, Vec::new(), 0);
+    let mut cursor = bucket(bolt, name)?;
+    let mut records = Vec::new();
+    let mut bytes = 0;
     while let Some((key, value)) = bolt.next(&mut cursor)? {
         bytes += size_of::<T>() + value.len();
         if bytes > max_bytes {

@@ -165,7 +165,8 @@ impl Agent {
 
     /// Sends a request, and reads the whole response.
     fn exchange(&self, request: &Request<Bytes>) -> Result<Response<Vec<u8>>, ureq::Error> {
-        let ((mut head, body), sent_ms) = (request.clone().into_parts(), mono_ms());
+        let (mut head, body) = request.clone().into_parts();
+        let sent_ms = mono_ms();
         let response = match head.method {
             http::Method::PUT | http::Method::POST => self.run(head, &body[..]),
             _ => {
@@ -226,7 +227,8 @@ impl HttpConnector for Agent {
 #[async_trait::async_trait]
 impl HttpService for Agent {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        let ((head, body), agent) = (request.into_parts(), self.clone());
+        let (head, body) = request.into_parts();
+        let agent = self.clone();
         let request = Request::from_parts(head, body.collect().await?.to_bytes());
         let sent = tokio::task::spawn_blocking(move || agent.send(&request)).await;
         sent.map_err(|error| HttpError::new(HttpErrorKind::Unknown, error))?

@@ -17,7 +17,8 @@ const OBJECT_STARTS: [&[u8]; 3] = [b"mokv", b"MOKV", b"\x1f\x8b"];
 
 /// Returns whether `response` is a bucket's whole answer to `request`.
 pub(super) fn is_own<T>(request: &Request<T>, response: &Response<Vec<u8>>) -> bool {
-    let (headers, body) = (response.headers(), response.body());
+    let headers = response.headers();
+    let body = response.body();
     let has_id = REQUEST_IDS.iter().any(|name| headers.contains_key(*name));
     if !response.status().is_success() {
         return has_id || element(&String::from_utf8_lossy(body), "Code").is_some();
@@ -79,7 +80,8 @@ mod tests {
     fn only_whole_answers_of_a_bucket_count() {
         const PAGE: &str = "\n<html><body>Back soon</body></html>";
         const OBJECT: &str = "etag: 1,content-length: 4";
-        let (s3, azure) = ("GET /b?list-type=2&prefix=a", "GET /c?restype=container&comp=list");
+        let s3 = "GET /b?list-type=2&prefix=a";
+        let azure = "GET /c?restype=container&comp=list";
         let cut = "<ListBucketResult><IsTruncated>true</IsTruncated>";
         let next = "<NextContinuationToken>a</NextContinuationToken>";
         for (request, status, headers, body, expected) in [

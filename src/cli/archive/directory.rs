@@ -145,7 +145,8 @@ impl Bucket for Directory {
     }
 
     fn upload(&self, name: &str, content: &mut dyn Read) -> io::Result<u64> {
-        let (path, (part, bytes)) = (self.root.join(name), self.stage(name, content)?);
+        let path = self.root.join(name);
+        let (part, bytes) = self.stage(name, content)?;
         part.persist(&path)?;
         sync_parent(&path).map(|()| bytes)
     }

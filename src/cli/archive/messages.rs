@@ -39,7 +39,8 @@ pub(super) fn clocks(bucket_ms: u64, local_ms: u64) -> Option<String> {
 
 /// Returns a warning if `chosen` was preferred to a timeline that overlaps it.
 pub(crate) fn outlasted(reader: &Reader, chosen: &Catalog) -> Option<String> {
-    let (other, chosen) = (reader.outlasted(chosen)?.timeline.number, chosen.timeline.number);
+    let other = reader.outlasted(chosen)?.timeline.number;
+    let chosen = chosen.timeline.number;
     Some(format!(
         "using timeline {chosen}, since the overlapping timeline {other} has been silent for its \
          whole retention; --timeline {other} reads that one, and deletes it in `mokv archive prune`"
@@ -49,7 +50,8 @@ pub(crate) fn outlasted(reader: &Reader, chosen: &Catalog) -> Option<String> {
 /// Returns the reason why reading `chosen` needs `--timeline`, if its source has gone back.
 pub(crate) fn gone_back(reader: &Reader, chosen: &Catalog) -> Option<String> {
     let higher = reader.higher(chosen)?;
-    let (earlier, later) = (higher.timeline.number, chosen.timeline.number);
+    let earlier = higher.timeline.number;
+    let later = chosen.timeline.number;
     Some(format!(
         "timeline {later} began at revision {}, below revision {} of timeline {earlier}, so the cluster \
          may have come back empty; reading the archive needs --timeline {earlier} for the data from before \
@@ -231,7 +233,8 @@ pub(super) fn notice(notice: &Notice, timeline: u32) -> String {
              they were read; keep more history there"
         ),
         Notice::Retention(old, new) => {
-            let (old, new) = (old.map_or("none".to_owned(), duration), duration(*new));
+            let old = old.map_or("none".to_owned(), duration);
+let new = duration(*new);
             format!("--retention changes the retention of timeline {timeline} from {old} to {new}")
         }
         Notice::Lost(loss) => format!(

@@ -94,7 +94,8 @@ mod tests {
 
     /// Repeats attempts of `attempt_ms` each until they are given up. Returns their number, and the seconds.
     fn fail(patience: &mut Patience, outcome: Outcome, attempt_ms: u64) -> (u32, u64) {
-        let (mut attempts, mut now_ms) = (1, attempt_ms);
+        let mut attempts = 1;
+        let mut now_ms = attempt_ms;
         while let Some(pause) = patience.after(outcome, now_ms) {
             attempts += 1;
             now_ms += pause.length.as_millis() as u64 + attempt_ms;

@@ -38,7 +38,8 @@ impl Proxies {
     /// Reads the variables, and warns of each proxy that cannot be used.
     pub(super) fn new(variable: impl Fn(&str) -> Option<String>) -> Proxies {
         let value = |name: &str| variable(name).filter(|text| !text.trim().is_empty());
-        let (mut http, mut https) = (None, None);
+        let mut http = None;
+        let mut https = None;
         for (name, is_for_http) in VARIABLES {
             let Some(url) = value(name) else { continue };
             let Some(proxy) = web_proxy(url.trim()) else {

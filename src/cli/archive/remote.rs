@@ -89,8 +89,8 @@ impl Remote {
         name: &str,
         request: impl FnOnce(Store, Path) -> F,
     ) -> impl FnOnce() -> io::Result<T> + 'static {
-        let (request, (sender, result)) =
-            (request(self.store.clone(), self.path(name)), mpsc::channel());
+        let request = request(self.store.clone(), self.path(name));
+        let (sender, result) = mpsc::channel();
         self.runtime.spawn(async move { drop(sender.send(request.await)) });
         let provider = self.provider;
         move || result.recv().map_err(io::Error::other)?.map_err(|error| explain(provider, &error))

@@ -134,9 +134,11 @@ struct Work {
 
 impl Driver<'_> {
     async fn run(mut self) -> Result<(), CliError> {
-        let (mut known, mut metrics_addr) = (Known::default(), self.args.metrics_addr);
+        let mut known = Known::default();
+        let mut metrics_addr = self.args.metrics_addr;
         while self.stop.is_none() {
-            let (bucket, findings) = (Arc::clone(&self.archive.bucket), known.clone());
+            let bucket = Arc::clone(&self.archive.bucket);
+            let findings = known.clone();
             let read = spawn_blocking(move || Start::read(&bucket, findings));
             let spool = FileSpool::new(self.args.max_spool_bytes as u64);
             let start = tokio::select! {
@@ -151,10 +153,11 @@ impl Driver<'_> {
                     continue;
                 }
             };
-            let (timeline, damage) = (start.timeline.clone(), start.damage.clone());
+            let timeline = start.timeline.clone();
+            let damage = start.damage.clone();
             let archiver = Archiver::new(self.now(), start, self.args.retention.flatten(), spool);
-            let (number, (watch, news, source, jobs, download, backup)) =
-                (timeline.number, Default::default());
+            let number = timeline.number;
+            let (watch, news, source, jobs, download, backup) = Default::default();
             let mut work = Work { archiver, timeline, watch, news, source, jobs, download, backup };
             self.measure(&work);
             // The lag is unknown until the archive was read.
@@ -198,8 +201,9 @@ impl Driver<'_> {
             }
             self.measure(work);
             let progress = work.archiver.progress();
-            let (name, stored, number) =
-                (&self.archive.name, progress.stored, work.timeline.number);
+            let name = &self.archive.name;
+            let stored = progress.stored;
+            let number = work.timeline.number;
             if !std::mem::replace(&mut is_current, progress.current_ms.is_some()) && is_current {
                 self.was_current = true;
                 note!("{name} is current: timeline {number}, revision {stored}");
@@ -234,11 +238,13 @@ impl Driver<'_> {
     }
 
     fn execute(&self, work: &mut Work, action: Action) -> Option<(End, Known)> {
-        let (timeline, bucket) = (work.timeline.clone(), Arc::clone(&self.archive.bucket));
+        let timeline = work.timeline.clone();
+        let bucket = Arc::clone(&self.archive.bucket);
         match action {
             Action::Watch(from) => {
                 let (sender, news) = mpsc::channel(2);
-                (work.watch, work.news) = (JoinSet::new(), Some(news));
+                work.watch = JoinSet::new();
+                work.news = Some(news);
                 work.watch.spawn(source::follow(self.client.clone(), from, bucket, sender));
             }
             Action::Unwatch => (work.watch, work.news, work.source) = Default::default(),

@@ -91,8 +91,10 @@ pub(super) async fn follow(
             sleep(REFUSAL_PAUSE).await;
         }
         let feed = feed?;
-        let (source, header) = (feed.source(), feed.header());
-        let (cluster, revision) = (header.cluster_id, header.revision.cast_unsigned());
+        let source = feed.source();
+        let header = feed.header();
+        let cluster = header.cluster_id;
+        let revision = header.revision.cast_unsigned();
         let opened = Source { cluster, revision, has_random_id: source.is_mokv().await };
         let _ = news.send(News::Opened(source.clone(), opened)).await;
         let (queue, waiting) = unbounded_channel();
@@ -148,12 +150,16 @@ async fn add_leases(
     mut queue: UnboundedReceiver<Arrival>,
     news: &Sender<News>,
 ) -> Result<(), Error> {
-    let (mut known, mut known_since_ms, mut batch) = (BTreeMap::new(), 0, Vec::new());
+    let mut known = BTreeMap::new();
+    let mut known_since_ms = 0;
+    let mut batch = Vec::new();
     while queue.recv_many(&mut batch, MAX_BATCH).await > 0 {
         if known.len() > KNOWN_LEASES.0 || mono_ms() > known_since_ms + KNOWN_LEASES.1 {
-            (known, known_since_ms) = (BTreeMap::new(), mono_ms());
+            known = BTreeMap::new();
+            known_since_ms = mono_ms();
         }
-        let (mut ids, mut oversized) = (BTreeSet::new(), None);
+        let mut ids = BTreeSet::new();
+        let mut oversized = None;
         for put in batch.iter().flat_map(|it| it.revision.1.iter()).filter(|it| it.version > 0) {
             ids.extend((put.lease != 0).then_some(put.lease));
             oversized = oversized.or_else(|| Oversized::of(&put.key, &put.value));
@@ -253,7 +259,8 @@ pub(super) async fn download(
     let unwritable = |error| CliError::Failed(in_temporary_directory(error).to_string());
     let mut file =
         temporary_file().map(Paced::new).map_err(|error| CliError::Failed(error.to_string()))?;
-    let (users, mut backup) = (users(&source).await?, source.backup().await?);
+    let users = users(&source).await?;
+    let mut backup = source.backup().await?;
     let time_ms = clock.now_ms();
     while let Some((bytes, _)) = backup.next().await? {
         // A slow disk must not delay the log.

@@ -43,7 +43,8 @@ pub(super) fn find(
         let found = env.iter().find(|it| it.0 == *name && !it.1.is_empty());
         found.map(|it| it.1.to_string_lossy().into_owned())
     };
-    let (cacert, user) = (of_etcdctl("CACERT").map(PathBuf::from), of_etcdctl("USER"));
+    let cacert = of_etcdctl("CACERT").map(PathBuf::from);
+    let user = of_etcdctl("USER");
     let server =
         (!variables(env).is_empty()).then(|| plan_of(&[], env).map(|it| it.settings.network));
     let (endpoints, source) = match (given.or(of_etcdctl("ENDPOINTS")), &server) {

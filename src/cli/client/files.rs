@@ -100,7 +100,8 @@ impl TlsFiles {
 }
 
 fn identity(files: &[Loaded]) -> Result<Identity, CliError> {
-    let ((cert_file, cert), (key_file, key)) = (&files[0], &files[1]);
+    let (cert_file, cert) = &files[0];
+    let (key_file, key) = &files[1];
     let parsed = pem::private_key(key).map_err(|problem| about(key_file, problem))?;
     pem::check_pair(cert, parsed).map_err(|problem| about(cert_file, problem))?;
 

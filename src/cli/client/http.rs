@@ -54,7 +54,8 @@ impl HttpClient {
         let tls = tls.with_custom_certificate_verifier(server_verifier(&read(&self.cacert)?).ok()?);
         let tls = match read(&self.cert).zip(read(&self.key_file)) {
             Some((cert, key)) => {
-                let (chain, key) = (pem::certificates(&cert).ok()?, pem::private_key(&key).ok()?);
+                let chain = pem::certificates(&cert).ok()?;
+                let key = pem::private_key(&key).ok()?;
                 tls.with_client_auth_cert(chain, key).ok()?
             }
             None => tls.with_no_client_auth(),

@@ -126,7 +126,8 @@ impl ClientArgs {
         }
         if let Some([cert, key]) = found.identity.filter(|_| self.key_file.is_none()) {
             used.push(format!("the certificate {}", shown(&cert)));
-            (self.cert, self.key_file) = (Some(cert), Some(key));
+            self.cert = Some(cert);
+            self.key_file = Some(key);
         }
         if found.user.is_some_and(|user| self.user.set_if_missing(user, found.password)) {
             used.push("ETCDCTL_USER".to_owned());

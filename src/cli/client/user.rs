@@ -52,7 +52,8 @@ impl UserArgs {
         let is_missing =
             self.user.is_none() && self.password.is_none() && self.password_file.is_none();
         if is_missing {
-            (self.user, self.password) = (Some(Secret(user)), password.map(Secret));
+            self.user = Some(Secret(user));
+            self.password = password.map(Secret);
         }
         is_missing
     }

@@ -162,7 +162,8 @@ fn status(args: &StatusArgs) -> Result<(), CliError> {
     if let Some(newest) = reader.choose(None)
         && let Some(other) = reader.overlapping(newest)
     {
-        let (other, newest) = (other.timeline.number, newest.timeline.number);
+        let other = other.timeline.number;
+        let newest = newest.timeline.number;
         warning!(
             "the timelines {other} and {newest} overlap in time, so a restore needs --timeline"
         );
@@ -247,10 +248,12 @@ fn print_status(
     format: Format,
 ) -> Result<(), CliError> {
     let retention_ms = |catalog: &Catalog| catalog.tip?.retention_ms;
-    let (mut rows, mut timelines) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut timelines = Vec::new();
     for catalog in catalogs {
-        let (number, (objects, bytes), mut spans) =
-            (catalog.timeline.number, catalog.size(), vec![]);
+        let number = catalog.timeline.number;
+        let (objects, bytes) = catalog.size();
+        let mut spans = vec![];
         for (state, first, last) in stretches(catalog) {
             let [from, to] = [first.time_ms, last.time_ms];
             let [first, last] = [first.revision, last.revision];
@@ -274,9 +277,11 @@ fn print_status(
     let header = ["TIMELINE", "STATE", "FIRST", "LAST", "FROM", "TO"];
     printer.rows(format, &header, rows.into_iter(), &json!({"timelines": timelines}))?;
     for catalog in catalogs.iter().filter(|_| format == Format::Table) {
-        let (number, cluster, (objects, bytes)) =
-            (catalog.timeline.number, catalog.cluster(), catalog.size());
-        let (bases, size) = (catalog.bases.len(), HumanBytes(bytes));
+        let number = catalog.timeline.number;
+        let cluster = catalog.cluster();
+        let (objects, bytes) = catalog.size();
+        let bases = catalog.bases.len();
+        let size = HumanBytes(bytes);
         let retention = retention_ms(catalog).map_or("none".to_owned(), messages::duration);
         printer.line(format_args!(
             "timeline {number}: cluster {cluster:016x}, bases: {bases}, objects: {objects}, {size}, \
@@ -332,7 +337,8 @@ fn print_lines(mut lines: impl Iterator<Item = String>) -> Result<(), CliError> 
 }
 
 fn verify(archive: &Archive) -> Result<(), CliError> {
-    let (listing, mut verified) = (archive.list(None, None)?, Verified::default());
+    let listing = archive.list(None, None)?;
+    let mut verified = Verified::default();
     let outlived = find_outlived(&listing.reader, &listing.reader);
     warn_of_outlived(archive, outlived.values());
 
@@ -420,13 +426,15 @@ fn log(args: &LogArgs) -> Result<(), CliError> {
         }
         None => 0,
     };
-    let (mut printer, mut loss) = (Printer::stdout(), None);
+    let mut printer = Printer::stdout();
+    let mut loss = None;
     let (oldest, last) = catalog.revisions();
     for read in catalog.log(first.max(oldest), last) {
         match read {
             Ok(part) => {
                 if args.misses(&part) {
-                    let (first, last) = (part.first, part.segment.head.extent.last());
+                    let first = part.first;
+                    let last = part.segment.head.extent.last();
                     let hole = format!("revisions {first} to {last} are in a hole");
                     warning!("{}", loss.insert(hole));
                 }
@@ -483,9 +491,11 @@ fn print_change(
     let kind = |event: &KeyValue| if event.version == 0 { "DELETE" } else { "PUT" };
     if is_json {
         return events.into_iter().try_for_each(|event| {
-            let (kind, lease) = (kind(&event), event.lease);
+            let kind = kind(&event);
+            let lease = event.lease;
             let mut line = json_pair(&for_client(event));
-            (line["time"], line["late"]) = (rfc_3339(time_ms).into(), is_late.into());
+            line["time"] = rfc_3339(time_ms).into();
+            line["late"] = is_late.into();
             line["type"] = kind.into();
             line["lease"] = Value::from((lease != 0).then(|| format!("{lease:016x}")));
             printer.json(&line)
@@ -498,14 +508,16 @@ fn print_change(
     if let Some((least, last)) = deletes.clone().min().zip(deletes.max())
         && count > MAX_LISTED_DELETES
     {
-        let (least, last) = (escape(least), escape(last));
+        let least = escape(least);
+        let last = escape(last);
         printer.line(format_args!("{start}\tDELETE\t{least} ... {last}\t{count} keys"))?;
         events.retain(|event| event.version > 0);
     }
     events.iter().try_for_each(|event| {
         let shown = &event.value[..event.value.len().min(SHOWN_VALUE_BYTES)];
         let more = if shown.len() < event.value.len() { "..." } else { "" };
-        let (key, value) = (escape(&event.key), escape(shown));
+        let key = escape(&event.key);
+        let value = escape(shown);
         printer.line(format_args!("{start}\t{}\t{key}\t{value}{more}", kind(event)))
     })
 }

@@ -74,8 +74,8 @@ pub(crate) fn run(mut args: DuArgs) -> Result<(), CliError> {
     let (args, limit) = (&args, if args.limit == 0 { usize::MAX } else { args.limit });
     args.client.run(|client| async move {
         let mut request = BrowseRequest::default();
-        (request.prefix, request.separator) =
-            (args.prefix.clone().into(), args.separator.clone().into());
+        request.prefix = args.prefix.clone().into();
+        request.separator = args.separator.clone().into();
         let quotas = match quotas(&client, request.clone()).await {
             Err(error) if error.is_unimplemented() => None,
             quotas => Some(quotas?),
@@ -108,7 +108,8 @@ pub(crate) fn run(mut args: DuArgs) -> Result<(), CliError> {
 async fn quotas(client: &Client, mut request: BrowseRequest) -> Result<Vec<BrowseQuota>, Error> {
     // A single key ends the call.
     request.set_grouping(Grouping::Keys);
-    (request.with_quotas, request.limit) = (true, 1);
+    request.with_quotas = true;
+    request.limit = 1;
 
     let mut quotas = client.browse(request).await?.quotas;
     quotas.sort_by_key(|quota| Reverse(percent(quota)));
@@ -121,7 +122,8 @@ async fn measure(
     limit: usize,
     timeout: Duration,
 ) -> Result<Folder, CliError> {
-    let (mut folder, spinner) = (Folder::default(), ProgressBar::new_spinner());
+    let mut folder = Folder::default();
+    let spinner = ProgressBar::new_spinner();
     let mut page_entries = AdaptiveLimit::new(PAGE_ENTRIES, timeout);
     loop {
         request.limit = page_entries.get() as u32;
@@ -133,7 +135,8 @@ async fn measure(
 
         page.entries.into_iter().for_each(|entry| folder.add(entry, limit));
         spinner.set_message(format!("{} keys", folder.total.keys));
-        (request.from, folder.history_bytes) = (page.next, page.history_bytes);
+        request.from = page.next;
+        folder.history_bytes = page.history_bytes;
         if request.from.is_empty() {
             spinner.finish_and_clear();
             folder.keep_largest(limit);
@@ -148,7 +151,8 @@ async fn measure_etcd(
     request: &BrowseRequest,
     limit: usize,
 ) -> Result<Folder, Error> {
-    let (mut folder, spinner) = (Folder::default(), ProgressBar::new_spinner());
+    let mut folder = Folder::default();
+    let spinner = ProgressBar::new_spinner();
     let mut pages = client.pages(RangeRequest::new(Keys::prefix(&request.prefix)));
     while let Some(page) = pages.next().await? {
         page.iter().for_each(|pair| folder.add(entry_of(pair, request), limit));
@@ -245,7 +249,8 @@ fn print(
 
 fn table(folder: &Folder, extras: Option<&Extras>) -> Vec<[String; 5]> {
     let Folder { entries, count, total, history_bytes } = folder;
-    let (size, none) = (|bytes: u64| HumanBytes(bytes).to_string(), String::new);
+    let size = |bytes: u64| HumanBytes(bytes).to_string();
+    let none = String::new;
     let row = |it: &BrowseEntry, name: &str| {
         let [memory, length, charge] = [it.memory_bytes, it.size_bytes, charge_bytes(it)].map(size);
         [memory, length, it.keys.to_string(), charge, name.to_owned()]
@@ -270,7 +275,8 @@ fn table(folder: &Folder, extras: Option<&Extras>) -> Vec<[String; 5]> {
         rows.push([size(leases * LEASE_BYTES as u64), none(), none(), none(), name]);
     }
     for quota in quotas {
-        let (prefix, limit) = (escape(&quota.prefix), size(quota.quota_bytes));
+        let prefix = escape(&quota.prefix);
+        let limit = size(quota.quota_bytes);
         let name = format!("(quota of {prefix}: {}% of {limit})", percent(quota));
         rows.push([none(), none(), none(), size(quota.size_bytes), name]);
     }
@@ -287,7 +293,9 @@ mod tests {
         let parts = [("a", 5), ("b", 1), ("c/", 2), ("c/", 2), ("c/", 2), ("d", 3), ("e", 4)];
         for (name, bytes) in parts {
             let mut entry = BrowseEntry::default();
-            (entry.name, entry.keys, entry.memory_bytes) = (name.into(), 1, bytes);
+            entry.name = name.into();
+            entry.keys = 1;
+            entry.memory_bytes = bytes;
             folder.add(entry, 1);
             assert!(folder.entries.len() <= 2);
         }

@@ -40,7 +40,8 @@ pub(crate) struct EditArgs {
 }
 
 pub(crate) fn run(args: &EditArgs) -> Result<(), CliError> {
-    let (key, editor) = (&args.key, editor()?);
+    let key = &args.key;
+    let editor = editor()?;
     args.client.run(async |client| {
         let found = client.range(RangeRequest::new(key)).await?.kvs.pop();
         let old = found.as_ref().map(|pair| &pair.value[..]);

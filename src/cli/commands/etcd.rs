@@ -37,7 +37,8 @@ pub(crate) fn run(words: &[OsString]) -> Result<(), CliError> {
         return print(help().as_bytes());
     };
     if flags.on("version").is_some() {
-        let (own, commit) = (env!("CARGO_PKG_VERSION"), env!("COMMIT"));
+        let own = env!("CARGO_PKG_VERSION");
+        let commit = env!("COMMIT");
         let text =
             format!("etcd Version: {ETCD_VERSION}\nGit SHA: {commit}\nmokv Version: {own}\n");
         return print(text.as_bytes());

@@ -135,7 +135,8 @@ fn write_lines(
     mut on_written: impl FnMut(&KeyValue),
 ) -> Result<Exported, CliError> {
     let mut out = BufWriter::new(out);
-    let (mut written, mut skipped) = (0, 0);
+    let mut written = 0;
+    let mut skipped = 0;
     let mut write = |pair: &KeyValue, expiry| {
         if pair.lease != 0 && args.skip_leased {
             skipped += 1;

@@ -68,7 +68,8 @@ pub(super) fn batches<W: Write>(
     let mut writes = writes.into_iter().peekable();
     std::iter::from_fn(move || {
         let first = writes.next()?;
-        let (mut bytes, mut batch) = (first.bytes(), vec![first]);
+        let mut bytes = first.bytes();
+        let mut batch = vec![first];
         while batch.len() < BATCH_KEYS
             && let Some(write) = writes.next_if(|it| bytes + it.bytes() <= BATCH_BYTES)
         {
@@ -341,7 +342,8 @@ mod tests {
 
     /// Returns the most batches that were in flight.
     fn most_in_flight(puts: impl Iterator<Item = Put>, round_trip_ms: usize) -> usize {
-        let (running, most) = (Cell::new(0), Cell::new(0));
+        let running = Cell::new(0);
+        let most = Cell::new(0);
         let written = write_all(puts, TIMEOUT, async |_| {
             running.update(|it| it + 1);
             most.update(|it| it.max(running.get()));
@@ -428,7 +430,8 @@ mod tests {
 
     #[test]
     fn a_failure_awaits_the_batches_in_flight_and_begins_no_other() {
-        let (begun, ended) = (Cell::new(0), Cell::new(0));
+        let begun = Cell::new(0);
+        let ended = Cell::new(0);
         let written = write_all(puts(40 * BATCH_KEYS, 10), TIMEOUT, async |_| {
             let number = begun.replace(begun.get() + 1);
             pause(if number == 0 { 10 } else { 30 }).await;

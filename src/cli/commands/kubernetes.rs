@@ -250,7 +250,8 @@ mod tests {
 
     #[test]
     fn refuses_an_api_with_a_certificate_of_another_authority() {
-        let (dir, other) = (tempfile::tempdir().expect("one"), tempfile::tempdir().expect("two"));
+        let dir = tempfile::tempdir().expect("one");
+        let other = tempfile::tempdir().expect("two");
         let pod = api("200 OK", "{}", dir.path());
         let _ = api("200 OK", "{}", other.path());
         let pod = Pod { credentials: other.path().to_owned(), ..pod };

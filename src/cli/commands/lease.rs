@@ -127,7 +127,8 @@ pub(crate) fn run(command: &LeaseCommand) -> Result<(), CliError> {
 }
 
 async fn list(client: Client, format: Format) -> Result<(), CliError> {
-    let (ids, mut printer) = (client.leases().await?, Printer::stdout());
+    let ids = client.leases().await?;
+    let mut printer = Printer::stdout();
     if format == Format::Plain {
         ids.into_iter().try_for_each(|id| printer.line(format_args!("{}", hex(id))))?;
         return printer.finish();
@@ -186,7 +187,9 @@ async fn keep_alive(client: Client, target: &Target, is_once: bool) -> Result<()
 
 async fn time_to_live(client: Client, target: &Target, with_keys: bool) -> Result<(), CliError> {
     let found = client.time_to_live(target.id, with_keys).await.map_err(about(target.id))?;
-    let (id, ttl, granted) = (hex(target.id), found.ttl, found.granted_ttl);
+    let id = hex(target.id);
+    let ttl = found.ttl;
+    let granted = found.granted_ttl;
     let keys: Vec<_> = found.keys.iter().map(|key| escape(key)).collect();
     let plain = keys.iter().fold(ttl.to_string(), |text, key| text + "\n" + key.as_ref());
     let user = match target.client.output {
@@ -241,7 +244,8 @@ pub(super) fn hex(id: i64) -> String {
 }
 
 fn print_lease(args: &ClientArgs, plain: &str, lease: Lease) -> Result<(), CliError> {
-    let (id, ttl) = (hex(lease.id), lease.ttl.as_secs());
+    let id = hex(lease.id);
+    let ttl = lease.ttl.as_secs();
     print(
         args,
         plain,

@@ -62,13 +62,17 @@ pub(super) async fn print(
     request: RangeRequest,
     format: Option<Format>,
 ) -> Result<usize, CliError> {
-    let (format, keys_only) = (format.unwrap_or(Format::Plain), request.keys_only);
+    let format = format.unwrap_or(Format::Plain);
+    let keys_only = request.keys_only;
     // An import reads this JSON, and would make a lock permanent. Only a leader knows the times,
     // so a stale read names just the lease, which an import refuses.
     let has_times = format == Format::Json && !keys_only && !request.serializable;
 
-    let (mut printer, mut rows, mut count) = (Printer::stdout(), Vec::new(), 0);
-    let (mut pages, mut times) = (client.pages(request), TimesLeft::default());
+    let mut printer = Printer::stdout();
+    let mut rows = Vec::new();
+    let mut count = 0;
+    let mut pages = client.pages(request);
+    let mut times = TimesLeft::default();
     while let Some(page) =
         if has_times { times.next_page(client, &mut pages).await? } else { pages.next().await? }
     {

@@ -125,7 +125,8 @@ pub(crate) fn elect(args: &ElectArgs) -> Result<(), CliError> {
 }
 
 async fn listen(client: Client, args: &ElectArgs) -> Result<(), CliError> {
-    let (is_json, mut observer) = (args.holder.client.streams_json()?, client.observe(&args.name));
+    let is_json = args.holder.client.streams_json()?;
+    let mut observer = client.observe(&args.name);
     loop {
         print(observer.next().await?, is_json)?;
     }
@@ -166,7 +167,8 @@ async fn give_up(
     holder: &Holder,
 ) -> Result<i32, CliError> {
     let warn = async {
-        let (mut pause, mut named) = (FIRST_SEARCH_PAUSE, None);
+        let mut pause = FIRST_SEARCH_PAUSE;
+        let mut named = None;
         loop {
             sleep(pause).await;
             pause = MAX_SEARCH_PAUSE.min(pause * 2);
@@ -211,7 +213,8 @@ async fn blocker(
 }
 
 fn blocked_by(name: &str, blocker: &KeyValue) -> String {
-    let (key, name) = (shown(&blocker.key), quote(name));
+    let key = shown(&blocker.key);
+    let name = quote(name);
     match blocker.lease {
         0 => format!(
             "the key {key} blocks {name}, and has no lease, so it never expires; use another \
@@ -228,7 +231,8 @@ async fn hold(
     is_json: bool,
     signals: &mut Signals,
 ) -> Result<i32, CliError> {
-    let (key, value) = (candidate.key().to_owned().into(), value.to_owned().into());
+    let key = candidate.key().to_owned().into();
+    let value = value.to_owned().into();
     let create_revision = candidate.revision().cast_signed();
     // A closed pipe would count as success, although the lock is released.
     print(Some(KeyValue { key, value, create_revision, ..KeyValue::default() }), is_json)

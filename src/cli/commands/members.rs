@@ -277,7 +277,8 @@ mod tests {
             server.id = id.to_owned();
             server.rpc_addr = format!("127.0.0.1:{port}");
             server.node_id = "00000000000000a1".to_owned();
-            (server.is_leader, server.is_voter) = (is_leader, is_voter);
+            server.is_leader = is_leader;
+            server.is_voter = is_voter;
             server
         };
         [

@@ -96,7 +96,8 @@ impl Saved {
 
     /// Fails unless the backup has all keys of this revision.
     pub(super) fn check_has(&self, revision: u64) -> Result<(), CliError> {
-        let (first, last) = (self.backup.compacted().max(1), self.revision());
+        let first = self.backup.compacted().max(1);
+        let last = self.revision();
         if (first..=last).contains(&revision) {
             return Ok(());
         }
@@ -144,7 +145,8 @@ pub(super) fn each_archived(
     revisions: RangeInclusive<u64>,
     mut each: impl FnMut(Archived<'_>) -> Result<(), CliError>,
 ) -> Result<(), CliError> {
-    let ((mut next, last), (oldest, newest)) = (revisions.into_inner(), catalog.revisions());
+    let (mut next, last) = revisions.into_inner();
+    let (oldest, newest) = catalog.revisions();
     for read in catalog.log(next.max(oldest), last.min(newest)) {
         match read {
             Ok(part) if part.changes.is_empty() => {}

@@ -101,7 +101,9 @@ pub(crate) fn run(args: PreStopArgs) -> Result<(), CliError> {
     let [endpoint] = &args.client.endpoints()[..] else {
         return Err(usage!("--endpoints must be the one address of the member in this pod"));
     };
-    let (endpoint, pod, began) = (endpoint.clone(), Pod::from_env()?, Instant::now());
+    let endpoint = endpoint.clone();
+    let pod = Pod::from_env()?;
+    let began = Instant::now();
     args.client.run(|client| async move {
         let mut hook = Hook {
             client,
@@ -370,7 +372,8 @@ mod tests {
 
     #[test]
     fn a_member_stops_when_the_others_are_healthy_or_a_majority_does_not_need_it() {
-        let (soon, later) = (Duration::ZERO, ALL_HEALTHY_LIMIT);
+        let soon = Duration::ZERO;
+        let later = ALL_HEALTHY_LIMIT;
         for (total, healthy, waited, expected) in [
             (0, 0, soon, true),
             (2, 2, soon, true),

@@ -150,7 +150,8 @@ fn print_quotas(quotas: &[BrowseQuota], format: Format) -> Result<(), CliError> 
         ]
     };
 
-    let (mut printer, json) = (Printer::stdout(), Value::from_iter(quotas.iter().map(json_quota)));
+    let mut printer = Printer::stdout();
+    let json = Value::from_iter(quotas.iter().map(json_quota));
     printer.rows(format, &["USED", "QUOTA", "FULL", "PREFIX"], quotas.iter().map(row), &json)?;
     printer.finish()
 }

@@ -102,7 +102,8 @@ pub(crate) fn run(mut args: StatusArgs) -> Result<(), CliError> {
             let (_, client) = clients.iter().find(|(endpoint, _)| endpoint == addr)?;
             Some((client, status.clone()))
         });
-        let (mut members, mut beyond_tunnel) = (Vec::new(), Vec::new());
+        let mut members = Vec::new();
+        let mut beyond_tunnel = Vec::new();
         if let Some((client, status)) = newest {
             members = client.servers().await?;
             beyond_tunnel = discover(client, &status, &members, &mut answers).await;
@@ -115,7 +116,8 @@ pub(crate) fn run(mut args: StatusArgs) -> Result<(), CliError> {
         let format = args.client.output.unwrap_or(Format::Table);
         let printed = print_with(|out| print_status(out, format, &shown, &unlocated));
         if !beyond_tunnel.is_empty() {
-            let (count, total) = (beyond_tunnel.len(), members.len());
+            let count = beyond_tunnel.len();
+            let total = members.len();
             note!(
                 "{count} of {total} members are alive but cannot be reached from here; \
                  the leader reports that they have stored its log"
@@ -155,7 +157,8 @@ fn tell_lags(answers: &[Answer]) {
 /// Names what does not change the exit code.
 fn tell_remarks(status: &Status) {
     let Status { slow_disk_ms, slow_link_ms, .. } = status;
-    let (name, peer) = (escape(status.name.as_bytes()), escape(status.slow_peer.as_bytes()));
+    let name = escape(status.name.as_bytes());
+    let peer = escape(status.slow_peer.as_bytes());
     if status.role == RESTORED {
         note!("{name} takes no write yet: {}", escape(status.unready.as_bytes()));
     }
@@ -186,8 +189,8 @@ fn tell_remarks(status: &Status) {
         note!("{name} has a slow link to {peer}: it took {slow_link_ms} ms");
     }
     if status.clock_skew_ms != 0 {
-        let (peer, ms) =
-            (escape(status.clock_skew_peer.as_bytes()), status.clock_skew_ms.unsigned_abs());
+        let peer = escape(status.clock_skew_peer.as_bytes());
+        let ms = status.clock_skew_ms.unsigned_abs();
         let side = if status.clock_skew_ms > 0 { "behind" } else { "ahead of" };
         note!("clock skew: {name} is {ms} ms {side} {peer}; synchronize the clocks");
     }
@@ -349,7 +352,8 @@ fn faults(answers: &[Answer], committed: u64) -> Vec<String> {
     };
     let dialed = answered(answers).filter(|(_, status)| !status.former_members.is_empty());
     let former = dialed.map(|(_, status)| {
-        let (name, servers) = (&status.name, status.former_members.join(", "));
+        let name = &status.name;
+let servers = status.former_members.join(", ");
         format!("former members still run in the cluster from which {name} was forced: {servers}; stop them")
     });
     let second = answered(answers).find(|(_, it)| it.has_lasting_foreign_server);
@@ -395,7 +399,8 @@ fn second_cluster(Status { name, foreign_servers, .. }: &Status) -> String {
 fn judge(answers: &[Answer], node_ids: &[&str], mut faults: Vec<String>) -> Result<(), CliError> {
     let silent: Vec<_> = answers.iter().filter_map(|(_, answer)| answer.as_ref().err()).collect();
     if let Some(first) = silent.first() {
-        let (count, total) = (silent.len(), answers.len());
+        let count = silent.len();
+        let total = answers.len();
         if count == total && first.is_unimplemented() {
             return Err(CliError::Unreachable(format!(
                 "{first}; this command does not work on etcd or behind its gRPC proxy; use `etcdctl endpoint status`"
@@ -502,18 +507,29 @@ mod tests {
     /// Returns the status of a healthy member after `change`.
     fn status(change: impl FnOnce(&mut Status)) -> Status {
         let mut status = Status::default();
-        (status.name, status.cluster_id, status.leader) = ("n".into(), "c".into(), "l".into());
-        (status.term, status.applied_index) = (3, 10);
+        status.name = "n".into();
+        status.cluster_id = "c".into();
+        status.leader = "l".into();
+        status.term = 3;
+        status.applied_index = 10;
         change(&mut status);
         status
     }
 
     fn answers() -> [Answer; 2] {
         let status = status(|it| {
-            (it.version, it.name, it.node_id) = ("0.1.0".into(), "node-1".into(), "a1".into());
-            (it.cluster_id, it.role, it.leader) = ("c1".into(), "candidate".into(), String::new());
-            (it.commit_index, it.applied_index, it.last_index) = (10, 9, 12);
-            (it.snapshot_index, it.revision, it.keys) = (4, 8, 5);
+            it.version = "0.1.0".into();
+            it.name = "node-1".into();
+            it.node_id = "a1".into();
+            it.cluster_id = "c1".into();
+            it.role = "candidate".into();
+            it.leader = String::new();
+            it.commit_index = 10;
+            it.applied_index = 9;
+            it.last_index = 12;
+            it.snapshot_index = 4;
+            it.revision = 8;
+            it.keys = 5;
         });
         let silent = mokv_client::Error::Unavailable {
             message: "it is down".to_owned(),
@@ -560,7 +576,8 @@ mod tests {
     fn only_a_cluster_without_a_majority_gets_its_remedy() {
         let leaderless = |reason: &str| {
             status(|it| {
-                (it.leader, it.unready) = (String::new(), "any words".into());
+                it.leader = String::new();
+                it.unready = "any words".into();
                 it.unready_reason = reason.into();
             })
         };
@@ -581,7 +598,8 @@ mod tests {
         for (match_index, silent_ms, expected) in [(10, 40, true), (9, 40, false), (10, 990, false)]
         {
             let mut member = MemberProgress::default();
-            (member.match_index, member.silent_ms) = (match_index, silent_ms);
+            member.match_index = match_index;
+            member.silent_ms = silent_ms;
             assert_eq!(follows(&member, 10, SETTLE_LIMIT), expected, "{member:?}");
         }
     }

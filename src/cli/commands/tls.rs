@@ -91,7 +91,8 @@ pub(crate) struct MemberArgs {
 pub(crate) fn run(command: &TlsCommand) -> Result<(), CliError> {
     match command {
         TlsCommand::Ca(issuing) => {
-            let (ca, days) = (CaFolder(&issuing.dir), issuing.days.unwrap_or(CA_DAYS));
+            let ca = CaFolder(&issuing.dir);
+            let days = issuing.days.unwrap_or(CA_DAYS);
             let written = if issuing.renew { ca.renew(days) } else { ca.create(days) };
             written.map_err(CliError::Failed)?;
             issuing.report(&format!("the CA in {}", shown(&issuing.dir)), days)
@@ -174,7 +175,8 @@ impl Issuing {
     }
 
     fn issue(&self, name: &str, holder: &Holder, settings: Option<String>) -> Result<(), CliError> {
-        let (folder, days) = (self.dir.join(name), self.days.unwrap_or(CERTIFICATE_DAYS));
+        let folder = self.dir.join(name);
+        let days = self.days.unwrap_or(CERTIFICATE_DAYS);
         let write = if self.renew { CaFolder::reissue } else { CaFolder::issue };
         write(&CaFolder(&self.dir), &folder, holder, days).map_err(CliError::Failed)?;
         if let Some(settings) = settings {

@@ -76,7 +76,8 @@ pub(crate) fn run(mut args: TopArgs) -> Result<(), CliError> {
         if !args.once && !is_json && io::stdout().is_terminal() {
             return follow(&client, args).await;
         }
-        let (began, mut top) = (Instant::now(), client.top().await?);
+        let began = Instant::now();
+        let mut top = client.top().await?;
         while top.counted_ms < COUNTED_MS && began.elapsed() < MAX_WAIT {
             sleep(INTERVAL / 2).await;
             top = client.top().await?;
@@ -150,7 +151,8 @@ fn print(top: &Top, printer: &mut Printer<impl io::Write>) -> Result<(), CliErro
         printer.line(format_args!("no answer from: {}", escape(names.as_bytes())))?;
     }
     let client = |row: &TopRow| {
-        let (call, [calls, bytes, time, errors]) = (example(row), rate_cells(row.rates));
+        let call = example(row);
+        let [calls, bytes, time, errors] = rate_cells(row.rates);
         let [address, user, agent] = caller(&call);
         [
             address,
@@ -168,7 +170,8 @@ fn print(top: &Top, printer: &mut Printer<impl io::Write>) -> Result<(), CliErro
     printer.table(&header, top.clients.iter().map(client))?;
     for (title, rows) in [("PREFIX", &top.prefixes), ("KEY", &top.keys)] {
         let cells = |row: &TopRow| {
-            let (call, [calls, bytes, time, errors]) = (example(row), rate_cells(row.rates));
+            let call = example(row);
+            let [calls, bytes, time, errors] = rate_cells(row.rates);
             let [address, user, agent] = caller(&call);
             let name = if row.name.is_empty() { "(all keys)".to_owned() } else { cell(&row.name) };
             [name, calls, bytes, time, errors, cell(&call.method), address, user, agent]
@@ -213,7 +216,8 @@ fn cell(name: &impl AsRef<[u8]>) -> String {
     if chars.len() <= CELL_CHARS {
         return String::from_iter(chars);
     }
-    let (start, end) = (&chars[..CELL_CHARS / 2], &chars[chars.len() + 1 - CELL_CHARS / 2..]);
+    let start = &chars[..CELL_CHARS / 2];
+    let end = &chars[chars.len() + 1 - CELL_CHARS / 2..];
     start.iter().chain(&['…']).chain(end).collect()
 }
 
@@ -283,7 +287,8 @@ mod tests {
 
     fn rates(calls: f64, bytes: f64) -> Option<Rates> {
         let mut rates = Rates::default();
-        (rates.calls, rates.bytes) = (calls, bytes);
+        rates.calls = calls;
+        rates.bytes = bytes;
         Some(rates)
     }
 
@@ -295,7 +300,8 @@ mod tests {
             [("usual", 300.0, 1e4), ("hot\x1b[2J", 699.0, 1e4), ("large", 1.0, 9e5)]
         {
             let mut row = TopRow::default();
-            (row.name, row.rates) = (name.into(), rates(calls, bytes));
+            row.name = name.into();
+            row.rates = rates(calls, bytes);
             top.keys.push(row);
         }
         arrange(&mut top, Sort::Share, 2);

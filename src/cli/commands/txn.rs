@@ -120,7 +120,9 @@ pub fn parse(text: &str) -> Result<TxnRequest, String> {
     let mut request = TxnRequest::default();
     let mut part = 0;
     // The first line of this part if it has only comments so far, and of an earlier such part.
-    let (mut comment, mut lone_comment, mut is_empty) = (None, None, true);
+    let mut comment = None;
+    let mut lone_comment = None;
+    let mut is_empty = true;
     // Some editors end lines with CR alone.
     let lines = text.split(if text.contains('\n') { '\n' } else { '\r' });
     for (number, line) in (1..).zip(lines.map(str::trim)) {
@@ -130,7 +132,9 @@ pub fn parse(text: &str) -> Result<TxnRequest, String> {
             continue;
         }
         if line.is_empty() {
-            (part, lone_comment, is_empty) = (part + 1, lone_comment.or(comment.take()), true);
+            part = part + 1;
+            lone_comment = lone_comment.or(comment.take());
+            is_empty = true;
             continue;
         }
         if let Some(number) = lone_comment {
@@ -140,7 +144,8 @@ pub fn parse(text: &str) -> Result<TxnRequest, String> {
                 quote(line)
             ));
         }
-        (comment, is_empty) = (None, false);
+        comment = None;
+        is_empty = false;
         match part {
             0 => request.compare.push(comparison(line).map_err(wrong)?),
             1 => request.success.push(operation(line).map_err(wrong)?),
@@ -175,7 +180,8 @@ fn comparison(line: &str) -> Result<Compare, String> {
         Some(raw) => Ok(raw.into()),
         None => bytes_of(word),
     };
-    let (key, value) = (operand(key.strip_suffix(')').ok_or_else(form)?)?, operand(expected)?);
+    let key = operand(key.strip_suffix(')').ok_or_else(form)?)?;
+    let value = operand(expected)?;
     let number = || {
         String::from_utf8_lossy(&value)
             .parse()
@@ -251,7 +257,9 @@ fn arguments(line: &str) -> Result<(Vec<Vec<u8>>, Vec<&str>), String> {
         "--keys-only" => line.starts_with("get"),
         _ => word == "--prefix" || word == "--from-key",
     };
-    let (mut words, mut flags, mut takes_flags) = (Vec::new(), Vec::new(), true);
+    let mut words = Vec::new();
+    let mut flags = Vec::new();
+    let mut takes_flags = true;
     for word in split(line, b"\"'") {
         match word {
             "--" if takes_flags => takes_flags = false,
@@ -282,7 +290,8 @@ fn print_plain(
         match response {
             Response::ResponseRange(range) => {
                 for pair in &range.kvs {
-                    let (key, value) = (escape(&pair.key), escape(&pair.value));
+                    let key = escape(&pair.key);
+                    let value = escape(&pair.value);
                     printer.line(format_args!("{key}\t{value}"))?;
                 }
             }

@@ -308,7 +308,8 @@ fn print(
 
 /// Returns a key and its value with the fields of an export.
 pub(super) fn json_pair(pair: &KeyValue) -> serde_json::Value {
-    let ((key, key_encoding), (value, encoding)) = (json_value(&pair.key), json_value(&pair.value));
+    let (key, key_encoding) = json_value(&pair.key);
+    let (value, encoding) = json_value(&pair.value);
     let mut object =
         json!({"key": key, "value": value, "encoding": encoding, "revision": pair.mod_revision});
     if key_encoding != "utf8" {

@@ -150,7 +150,8 @@ mod tests {
     ];
 
     fn example_jwt() -> crate::server::JwtConfig {
-        let (method, private_key) = ("ES256".to_owned(), Some("/j".into()));
+        let method = "ES256".to_owned();
+        let private_key = Some("/j".into());
         crate::server::JwtConfig { method, private_key, ttl_s: 600, ..Default::default() }
     }
 

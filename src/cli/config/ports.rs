@@ -139,8 +139,10 @@ impl Ports {
 
     /// Takes the files of `tls`.
     pub(crate) fn set_files(&mut self, tls: TlsConfig) {
-        (self.cert_file, self.key_file) = (tls.cert.path, tls.key.path);
-        (self.trusted_ca_file, self.gossip_key_file) = (tls.trusted_ca.path, tls.gossip_keys.path);
+        self.cert_file = tls.cert.path;
+        self.key_file = tls.key.path;
+        self.trusted_ca_file = tls.trusted_ca.path;
+        self.gossip_key_file = tls.gossip_keys.path;
     }
 
     fn peer_tls(&self) -> TlsConfig {

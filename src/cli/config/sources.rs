@@ -152,7 +152,8 @@ fn file_layer(path: &Path) -> Result<Layer, ConfigError> {
     if documents.len() > 1 {
         return Err(malformed("it has more than one document; remove the line `---`".to_owned()));
     }
-    let (mut layer, mut keys) = (Layer::new(), BTreeSet::new());
+    let mut layer = Layer::new();
+    let mut keys = BTreeSet::new();
     for (key, value) in documents.iter().flatten() {
         let Some(key) = key.name() else {
             return Err(malformed(format!("a key is {key}, not a name")));

@@ -69,7 +69,8 @@ impl TuningArgs {
             }
         }
 
-        let (mut merged, mut left_out) = (merge(args, env)?, Vec::new());
+        let mut merged = merge(args, env)?;
+        let mut left_out = Vec::new();
         merged.retain(|name, given| {
             let applies = args.flags.contains_key(name) || !is_of_another_server(name);
             if !applies {

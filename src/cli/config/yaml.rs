@@ -378,7 +378,8 @@ fn check_marks(text: &str) -> Result<(), String> {
 /// Replaces each merge key (`<<`) by the entries of its mappings whose keys are not there yet.
 fn merged(entries: impl Iterator<Item = (Node, Node)>) -> Mapping {
     let is_mapping = |node: &Node| matches!(node, Node::Mapping(_));
-    let (mut own, mut others) = (Mapping::new(), Vec::new());
+    let mut own = Mapping::new();
+    let mut others = Vec::new();
     for (key, value) in entries {
         match (key.name(), value) {
             (Some("<<"), other @ Node::Mapping(_)) => others.push(other),

@@ -122,13 +122,16 @@ fn is_flag_of_command(syntax: &Syntax, name: &str, words: &[OsString]) -> bool {
 /// clap's global flags would also be accepted, and ignored, by commands that are no clients.
 pub(crate) fn command_first(syntax: &Syntax, mut words: Vec<OsString>) -> Vec<OsString> {
     let mut command = &syntax.program;
-    let (mut first_flag, mut at) = (1, 1);
+    let mut first_flag = 1;
+    let mut at = 1;
     while let Some(word) = words.get(at).map(|word| word.to_string_lossy()) {
         if let Some(count) = flag_words(&syntax.client, &word) {
             at += count;
         } else if let Some(inner) = command.find_subcommand(&*word) {
             words[first_flag..=at].rotate_right(1);
-            (command, first_flag, at) = (inner, first_flag + 1, at + 1);
+            command = inner;
+            first_flag = first_flag + 1;
+            at = at + 1;
         } else {
             break;
         }

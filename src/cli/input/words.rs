@@ -13,7 +13,8 @@ pub(crate) fn split<'a>(mut line: &'a str, quotes: &[u8]) -> impl Iterator<Item 
     std::iter::from_fn(move || {
         line = line.trim_ascii_start();
         let is_quoted = quotes.contains(line.as_bytes().first()?);
-        let (mut open, mut is_escaped) = (None, false);
+        let mut open = None;
+        let mut is_escaped = false;
         let end = line.bytes().position(|byte| {
             match open {
                 _ if is_escaped => is_escaped = false,

@@ -462,7 +462,8 @@ fn trace_writes(trace: &mut String, id: NodeId, ready: &Ready, is_held: bool) {
         let _ = writeln!(trace, "{} {verb} term={} vote={vote}", id.0, hard_state.term);
     }
     if let (Some(first), Some(last)) = (ready.entries.first(), ready.entries.last()) {
-        let (first, last) = (first.index(), last.index());
+        let first = first.index();
+        let last = last.index();
         let _ = writeln!(trace, "{} {verb} entries {first}..{last}", id.0);
     }
     for write in &ready.snapshot_writes {

@@ -57,11 +57,13 @@ fn refuse(raft: &mut Raft, from: u64, message: Message) -> ImpossibleMessage {
 #[test]
 fn a_follower_refuses_what_no_leader_sends() {
     let mut raft = started(1, &[1, 2, 3]);
-    let (term, prev) = (Term(5), Position::default());
+    let term = Term(5);
+    let prev = Position::default();
     let append = |entries, commit| Message::Append { term, prev, commit: Index(commit), entries };
     raft.step(NodeId(2), append(vec![Entry::noop(Index(1), term)], 1), 0).expect("a first entry");
 
-    let (commit, last) = (Index(1_000_000_000), Index(1));
+    let commit = Index(1_000_000_000);
+    let last = Index(1);
     let error = refuse(&mut raft, 2, Message::Heartbeat { term, commit, round: 0 });
     assert_eq!(error, ImpossibleMessage::Commit { commit, last });
     let error = refuse(&mut raft, 2, Message::Commit { term, commit });
@@ -96,7 +98,8 @@ fn a_leader_that_is_heard_is_not_deposed_by_a_campaign_for_a_term_too_far_ahead(
 
 #[test]
 fn a_voter_with_a_slow_disk_gives_its_candidate_time_to_win() {
-    let (mut raft, last) = (started(1, &[1, 2, 3]), Position::default());
+    let mut raft = started(1, &[1, 2, 3]);
+    let last = Position::default();
     raft.timing_mut().flushed(10);
     let vote = Message::Vote { term: Term(1), last, transfer: false };
     raft.step(NodeId(2), vote, 0).expect("a possible message");
@@ -115,7 +118,8 @@ fn a_voter_with_a_slow_disk_gives_its_candidate_time_to_win() {
 #[test]
 fn a_leader_refuses_what_no_follower_sends() {
     let mut raft = lonely_leader();
-    let (term, last) = (Term(1), raft.outline().last.index);
+    let term = Term(1);
+    let last = raft.outline().last.index;
     let acknowledged = Index(1_000_000_000);
     let error = refuse(&mut raft, 2, Message::Appended { term, match_index: acknowledged });
     assert_eq!(error, ImpossibleMessage::Acknowledged { acknowledged, last });
@@ -167,7 +171,8 @@ fn reads_do_not_postpone_the_next_tick() {
 #[test]
 fn a_server_that_loads_a_snapshot_neither_appends_nor_campaigns() {
     let mut raft = started(1, &[1, 2, 3]);
-    let (term, leader) = (Term(1), NodeId(2));
+    let term = Term(1);
+    let leader = NodeId(2);
     let meta = Box::new(SnapshotMeta { index: Index(5), term, ..SnapshotMeta::default() });
     let chunk =
         Message::SnapshotChunk { term, meta, offset: 0, data: Bytes::from("file"), last: true };
@@ -276,12 +281,14 @@ fn a_snapshot_of_what_was_not_applied_is_never_accepted() {
 
 #[test]
 fn a_hung_leader_gives_way_to_a_follower_that_waits_for_a_read_of_its_disk() {
-    let (index, configuration) = (Index(5), configuration(&[1, 2, 3], &[]));
+    let index = Index(5);
+    let configuration = configuration(&[1, 2, 3], &[]);
     let snapshot = SnapshotMeta { index, term: Term(1), configuration, ..SnapshotMeta::default() };
     let hard_state = HardState { term: Term(1), vote: None };
     let recovered = Recovered { hard_state, snapshot, ..Recovered::default() };
     let mut raft = Raft::new(Config { id: NodeId(1), ..default_config() }, recovered, 0);
-    let (began_ms, term) = (raft.next_deadline_ms(), Term(2));
+    let began_ms = raft.next_deadline_ms();
+    let term = Term(2);
     let step = |raft: &mut Raft, from, message, now_ms| {
         raft.step(NodeId(from), message, now_ms).expect("a possible message");
         raft.ready()
@@ -291,7 +298,8 @@ fn a_hung_leader_gives_way_to_a_follower_that_waits_for_a_read_of_its_disk() {
     raft.persisted(campaign.expect("it campaigns").number, began_ms);
     step(&mut raft, 2, Message::VoteReply { term, granted: true }, began_ms);
     let roles = [HUNG_DISK_MS - 1, HUNG_DISK_MS].map(|after_ms| {
-        let (now_ms, hint) = (began_ms + after_ms, Position::default());
+        let now_ms = began_ms + after_ms;
+        let hint = Position::default();
         step(&mut raft, 2, Message::Appended { term, match_index: index.next() }, now_ms);
         step(&mut raft, 3, Message::Rejected { term, prev_index: index, hint }, now_ms);
         raft.tick(now_ms);

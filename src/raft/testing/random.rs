@@ -194,7 +194,8 @@ impl History {
     }
 
     fn change_members(&mut self, id: NodeId) {
-        let (mut voters, mut learners) = (Vec::new(), Vec::new());
+        let mut voters = Vec::new();
+        let mut learners = Vec::new();
         for id in 1..=self.servers {
             match self.prng.below(5) {
                 0..3 => voters.push(id),

@@ -341,7 +341,8 @@ impl Script {
         to: Option<u64>,
         kind: Option<&str>,
     ) -> Vec<Envelope> {
-        let (mut chosen, mut others) = (Vec::new(), VecDeque::new());
+        let mut chosen = Vec::new();
+        let mut others = VecDeque::new();
         for envelope in self.cluster.network.drain(..) {
             let is_chosen = count.is_none_or(|count| chosen.len() < count)
                 && from.is_none_or(|id| envelope.from == NodeId(id))
@@ -372,7 +373,8 @@ impl Script {
             if status.has_pending_change { " pending" } else { "" },
         );
         for (peer, progress) in &status.progress {
-            let (matched, state) = (progress.match_index, progress.state);
+            let matched = progress.match_index;
+            let state = progress.state;
             let _ = write!(shown, "\n  {} match={matched} {state:?}", peer.0);
         }
         let _ = writeln!(self.cluster.trace, "{shown}");

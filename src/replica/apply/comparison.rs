@@ -142,7 +142,8 @@ impl<R> Applier<R> {
         }
         self.hash_if_applied(requests, cx);
         if !cx.leadership.is_local() {
-            (self.comparison.round, self.comparison.agreed_ms) = (None, None);
+            self.comparison.round = None;
+            self.comparison.agreed_ms = None;
             if let Some(leader) = cx.leadership.leader
                 && self.store.is_damaged()
                 && now_ms >= self.comparison.report_at_ms
@@ -158,7 +159,8 @@ impl<R> Applier<R> {
             } else if now_ms >= round.ask_at_ms {
                 // A new link may have lost the question or the answer.
                 round.ask_at_ms = now_ms + REPORT_MS;
-                let (index, me) = (round.index, cx.leadership.local);
+                let index = round.index;
+                let me = cx.leadership.local;
                 for to in round.waiting.iter().copied().filter(|id| *id != me) {
                     cx.output.send(to, PeerMessage::AskHash(index.0));
                 }
@@ -178,7 +180,8 @@ impl<R> Applier<R> {
     }
 
     fn begin_round(&mut self, requests: &Requests<R>, cx: &mut Context<'_, R>, now_ms: u64) {
-        let (index, members) = (cx.raft.outline().last.index, &cx.raft.configuration().members);
+        let index = cx.raft.outline().last.index;
+        let members = &cx.raft.configuration().members;
         self.comparison.suspects.retain(|id| members.contains_key(id));
         let others: Vec<_> =
             members.keys().copied().filter(|id| cx.peers.is_connected(*id)).collect();
@@ -219,7 +222,8 @@ impl<R> Applier<R> {
         if let Some(earlier) = self.comparison.hashing.take() {
             self.store.close(&earlier.view);
         }
-        (self.comparison.asked, self.comparison.asked_ms) = (Some((leader, index)), now_ms);
+        self.comparison.asked = Some((leader, index));
+        self.comparison.asked_ms = now_ms;
         self.hash_if_applied(requests, cx);
     }
 
@@ -234,7 +238,8 @@ impl<R> Applier<R> {
         }
         self.comparison.asked = None;
         if can_hash && self.applied.index == index && !self.is_within_entry() {
-            let (hash, view) = (StateHash(self.store.revision().0), self.store.open_state());
+            let hash = StateHash(self.store.revision().0);
+            let view = self.store.open_state();
             self.comparison.hashing =
                 Some(Hashing { leader, index, view, hash, continue_at_ms: 0 });
         } else {
@@ -268,7 +273,8 @@ impl<R> Applier<R> {
         hash: Option<StateHash>,
         cx: &mut Context<'_, R>,
     ) {
-        let (hash, is_damaged) = (hash.map(|hash| hash.0), self.store.is_damaged());
+        let hash = hash.map(|hash| hash.0);
+        let is_damaged = self.store.is_damaged();
         let answer = StoreHash { index: index.0, hash, is_damaged };
         self.comparison.answered = Some(answer);
         match leader == cx.leadership.local {

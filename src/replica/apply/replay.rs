@@ -46,7 +46,8 @@ impl<R> Applier<R> {
     pub(crate) fn begin_replay(&mut self, raft: &Raft, config: &Config) {
         // Restored copies compare their stores.
         if raft.is_sole_voter() && config.start.restored.is_none() {
-            let (last, reads) = (raft.outline().last.index, PastReads::default());
+            let last = raft.outline().last.index;
+            let reads = PastReads::default();
             self.replay = Some(Replay { last, stage: Stage::Fitting, reads });
         }
     }
@@ -73,7 +74,8 @@ impl<R> Applier<R> {
         capacity: &Capacity,
         cx: &mut Context<'_, R>,
     ) -> Option<Index> {
-        let (max_memory_bytes, applied) = (cx.config.max_memory_bytes, self.applied.index);
+        let max_memory_bytes = cx.config.max_memory_bytes;
+        let applied = self.applied.index;
         if let Some(replay) = self.replay.as_mut().filter(|it| it.stage != Stage::Logged)
             && let room_bytes = capacity.history_room_bytes(&self.store, max_memory_bytes)
             && self.store.readable_history_bytes() > room_bytes
@@ -86,8 +88,8 @@ impl<R> Applier<R> {
             }
         }
         if !self.is_oversized && self.store.memory_bytes() > max_memory_bytes {
-            let (key_bytes, history_bytes) =
-                (self.store.present_bytes(), self.store.readable_history_bytes());
+            let key_bytes = self.store.present_bytes();
+            let history_bytes = self.store.readable_history_bytes();
             self.is_oversized = key_bytes + history_bytes > max_memory_bytes;
             if self.is_oversized {
                 cx.output.event(Event::Oversized { key_bytes, history_bytes, max_memory_bytes });
@@ -120,7 +122,9 @@ impl<R> Applier<R> {
         let mut entry = EntryBuilder::new(EntryKind::Commands, compact.len_bytes());
         entry.push(&compact);
         if let Ok(index) = cx.raft.propose(entry) {
-            (replay.last, replay.stage, self.is_oversized) = (index, Stage::Logged, true);
+            replay.last = index;
+            replay.stage = Stage::Logged;
+            self.is_oversized = true;
             cx.output.event(Event::HistoryDropped(self.store.compacted()));
         }
     }

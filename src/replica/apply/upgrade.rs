@@ -147,7 +147,8 @@ impl<R> Applier<R> {
         cx: &mut Context<'_, R>,
         now_ms: u64,
     ) {
-        let (latest, term) = (cx.config.tuning.latest_format, cx.leadership.term);
+        let latest = cx.config.tuning.latest_format;
+        let term = cx.leadership.term;
         let knows_latest = |id| cx.peers.format_of(id) >= Some(latest);
         let are_silent = || {
             let followers = cx.raft.status().progress;
@@ -190,7 +191,8 @@ impl<R> Applier<R> {
     fn poll_members(&mut self, cx: &mut Context<'_, R>, now_ms: u64) -> Vec<NodeId> {
         let recent = self.upgrade.poll.take().filter(|poll| now_ms < poll.ends_ms);
         let poll = recent.unwrap_or_else(|| {
-            let (number, latest) = (self.upgrade.prng.next_u64(), cx.config.tuning.latest_format);
+            let number = self.upgrade.prng.next_u64();
+            let latest = cx.config.tuning.latest_format;
             let asked = cx
                 .peers
                 .other_members(cx.raft.configuration())

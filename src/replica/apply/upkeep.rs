@@ -155,7 +155,8 @@ impl<R> Applier<R> {
 
     /// Notes the present revision, and which one has expired. After a restart, all count as new.
     fn age_history(&mut self, config: &Config, now_ms: u64) {
-        let (Upkeep { revisions, expired, .. }, keep_ms) = (&mut self.upkeep, config.history().ms);
+        let Upkeep { revisions, expired, .. } = &mut self.upkeep;
+        let keep_ms = config.history().ms;
         if revisions.back().is_none_or(|(at_ms, _)| now_ms > at_ms + keep_ms / AGE_PARTS) {
             revisions.push_back((now_ms, self.store.revision()));
         }
@@ -185,7 +186,8 @@ impl<R> Applier<R> {
 
     /// Frees a part of the compacted history, and takes the next step of defragmentation.
     pub(crate) fn trim(&mut self, now_ms: u64) {
-        (self.upkeep.trimmed_at_ms, self.upkeep.has_garbage) = (now_ms, self.store.trim());
+        self.upkeep.trimmed_at_ms = now_ms;
+        self.upkeep.has_garbage = self.store.trim();
         let may_move = self.store.is_ordered() && !self.store.is_paused();
         if let Some(from) = self.upkeep.defragment_from.take_if(|_| may_move) {
             self.upkeep.defragment_from = self.store.defragment(&from);

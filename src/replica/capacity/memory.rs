@@ -209,8 +209,8 @@ impl Capacity {
     /// steps that are worth a message.
     pub(crate) fn note_spared(&mut self, store: &Store, peers: &Peers) -> u64 {
         let reported = peers.connected().filter_map(|id| peers.profile_of(id));
-        let (own_bytes, step_bytes) =
-            (store.spared_bytes(), (self.memory.sixteenths(1) / 4).max(1));
+        let own_bytes = store.spared_bytes();
+        let step_bytes = (self.memory.sixteenths(1) / 4).max(1);
         self.memory.spared_bytes = reported
             .map(|it| it.spared_bytes as usize)
             .fold(own_bytes, usize::max)
@@ -228,7 +228,8 @@ impl Capacity {
         is_trimming: bool,
         now_ms: u64,
     ) -> bool {
-        let (memory, is_stuck) = (&mut self.memory, pressure >= Pressure::Full && !is_freeing);
+        let memory = &mut self.memory;
+        let is_stuck = pressure >= Pressure::Full && !is_freeing;
         if !is_stuck {
             memory.relieved_at_ms = now_ms;
         }

@@ -25,7 +25,9 @@ impl Persistence {
             assert!(read.to != cx.leadership.local, "entry {} is in no segment", read.first);
             return cx.raft.entries_read(read, Vec::new(), now_ms);
         };
-        let (file, offset, max_bytes) = (extent.file(), extent.offset(), extent.len_bytes());
+        let file = extent.file();
+        let offset = extent.offset();
+        let max_bytes = extent.len_bytes();
         let purpose = Purpose::Log(read, extent);
         cx.output.push(Action::Read(FileRead { file, offset, max_bytes, purpose }));
     }
@@ -33,7 +35,9 @@ impl Persistence {
     /// Begins to read recovered entries from `first` on, before they are applied.
     pub(crate) fn survey_entries<R>(&self, first: Index, output: &mut Output<R>) {
         let extent = self.storage.find_entries(first).expect("no snapshot covers the entry");
-        let (file, offset, max_bytes) = (extent.file(), extent.offset(), extent.len_bytes());
+        let file = extent.file();
+        let offset = extent.offset();
+        let max_bytes = extent.len_bytes();
         let purpose = Purpose::Survey(extent);
         output.push(Action::Read(FileRead { file, offset, max_bytes, purpose }));
     }

@@ -58,7 +58,8 @@ impl Persistence {
             && self.scrubbing.pass.next_read(PIECE_BYTES).is_none()
         {
             self.scrubbing.pass = Scrub::new(&self.storage);
-            (self.scrubbing.began_ms, self.scrubbing.is_wanted) = (now_ms, false);
+            self.scrubbing.began_ms = now_ms;
+            self.scrubbing.is_wanted = false;
         }
         self.read_to_scrub(output, now_ms);
     }

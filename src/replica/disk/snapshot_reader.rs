@@ -75,7 +75,8 @@ impl Persistence {
 
     /// Begins to read the durable snapshot at `index` for the store.
     pub(crate) fn load_snapshot<R>(&mut self, index: Index, output: &mut Output<R>) {
-        let (file, decoder) = (FileName::Snapshot(index), SnapshotDecoder::new());
+        let file = FileName::Snapshot(index);
+        let decoder = SnapshotDecoder::new();
         self.reader = Some(SnapshotReader { file, decoder, offset: 0, is_paused: true });
         self.continue_loading(output);
     }
@@ -97,7 +98,8 @@ impl Persistence {
     pub(crate) fn continue_loading<R>(&mut self, output: &mut Output<R>) {
         if let Some(reader) = self.reader.as_mut().filter(|reader| reader.is_paused) {
             reader.is_paused = false;
-            let (file, offset) = (reader.file, reader.offset);
+            let file = reader.file;
+            let offset = reader.offset;
             let read = FileRead { file, offset, max_bytes: PIECE_BYTES, purpose: Purpose::Whole };
             output.push(Action::Read(read));
         }
@@ -118,7 +120,8 @@ impl Persistence {
                 reader.decoder.finish().map(|_| Piece::Loaded)
             }
             Ok(piece) => {
-                (reader.offset, reader.is_paused) = (reader.offset + piece.len() as u64, true);
+                reader.offset = reader.offset + piece.len() as u64;
+                reader.is_paused = true;
                 let decoded = reader.decoder.decode(piece, load);
                 self.reader = decoded.is_ok().then_some(reader);
                 decoded.map(|()| Piece::More)
@@ -136,7 +139,8 @@ impl Persistence {
     ) {
         // The follower would reject a damaged snapshot again and again.
         self.scrubbing.is_wanted |= request.offset == 0;
-        let (file, offset) = (FileName::Snapshot(request.meta.index), request.offset);
+        let file = FileName::Snapshot(request.meta.index);
+        let offset = request.offset;
         // One extra byte tells whether the file continues after the chunk.
         let max_bytes = request.max_bytes.min(policy.max_chunk_bytes) + 1;
         let purpose = Purpose::Chunk(request);

@@ -167,7 +167,9 @@ impl SnapshotSchedule {
     /// Notes that a snapshot is cut here.
     pub(super) fn cut(&mut self) {
         self.is_wanted = false;
-        (self.work_bytes, self.commands, self.cut_store_bytes) = (0, 0, self.store_bytes.1);
+        self.work_bytes = 0;
+        self.commands = 0;
+        self.cut_store_bytes = self.store_bytes.1;
         self.previous_cut_bytes = std::mem::replace(&mut self.cut_bytes, self.applied_bytes);
     }
 
@@ -178,7 +180,9 @@ impl SnapshotSchedule {
 
     /// Notes that a snapshot from the leader replaced the log and the store.
     pub(super) fn installed(&mut self) {
-        (self.work_bytes, self.commands, self.retained) = (0, 0, None);
+        self.work_bytes = 0;
+        self.commands = 0;
+        self.retained = None;
         self.cut_bytes = self.applied_bytes;
         self.previous_cut_bytes = self.applied_bytes;
         self.marks.clear();
@@ -339,7 +343,8 @@ mod tests {
         ] {
             let mut snapshots = unstaggered();
             snapshots.store_has(snapshot_mib << 20);
-            (snapshots.last_bytes, snapshots.free_bytes) = (snapshot_mib << 20, free_mib << 20);
+            snapshots.last_bytes = snapshot_mib << 20;
+            snapshots.free_bytes = free_mib << 20;
             let due_at = (1..).find(|index| {
                 snapshots.applied(Index(*index), MIB);
                 snapshots.worked((MIB / command_bytes) as u32, 0);

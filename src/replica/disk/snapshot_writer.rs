@@ -155,8 +155,9 @@ impl Persistence {
         let mut pause_ms = if writer.is_paced { PAGE_PAUSE_MS } else { 0 };
         let (stage, ops) = match writer.stage {
             Stage::Writing(encoder) => {
-                let (meta, view, len_bytes) =
-                    (&writer.meta, &mut writer.view, &mut writer.len_bytes);
+                let meta = &writer.meta;
+                let view = &mut writer.view;
+                let len_bytes = &mut writer.len_bytes;
                 self.write_page(store, encoder, (meta, view), len_bytes, output)
             }
             // The store may be ahead of the log, but no file may be (`unsynced`).
@@ -234,7 +235,8 @@ impl Persistence {
         output: &mut Output<R>,
         now_ms: u64,
     ) -> Vec<DiskOp> {
-        let (index, len_bytes) = (writer.meta.index, writer.len_bytes);
+        let index = writer.meta.index;
+        let len_bytes = writer.len_bytes;
         let took_ms = now_ms.saturating_sub(writer.began_ms);
         output.event(Event::SnapshotTaken { index, len_bytes, took_ms });
         self.reserve.release();

@@ -199,14 +199,15 @@ mod tests {
     impl Path {
         /// Runs for five seconds. Returns the bytes that arrived, and their longest latency.
         fn run(&mut self, bytes_per_ms: usize, base_ms: u64) -> (usize, u64) {
-            let (mut moved_bytes, mut longest_ms) = (0, 0);
+            let mut moved_bytes = 0;
+            let mut longest_ms = 0;
             for now_ms in self.now_ms..self.now_ms + 5_000 {
                 while let Some((number, sent_ms, _, bytes)) =
                     self.flights.pop_front_if(|it| it.2 <= now_ms)
                 {
                     self.window.arrived(number, now_ms);
-                    (moved_bytes, longest_ms) =
-                        (moved_bytes + bytes, longest_ms.max(now_ms - sent_ms));
+                    moved_bytes = moved_bytes + bytes;
+                    longest_ms = longest_ms.max(now_ms - sent_ms);
                 }
                 while let Some(max_bytes) = self.window.batch_bytes()
                     && self.flights.iter().map(|it| it.3).sum::<usize>() < 8 << 20
@@ -226,7 +227,9 @@ mod tests {
 
     #[test]
     fn batches_that_travel_together_do_not_raise_the_base_latency() {
-        let (mut window, mut now_ms, mut number) = (Window::new(), 0, 0);
+        let mut window = Window::new();
+        let mut now_ms = 0;
+        let mut number = 0;
         for _ in 0..20 {
             while window.batch_bytes().is_some() {
                 number += 1;
@@ -241,7 +244,8 @@ mod tests {
 
     /// Returns the window after single flights of this size, with these latencies.
     fn limit_after(len_bytes: usize, latencies_ms: &[u64]) -> usize {
-        let (mut window, mut now_ms) = (Window::new(), 0);
+        let mut window = Window::new();
+        let mut now_ms = 0;
         for (number, latency_ms) in (0..).zip(latencies_ms) {
             window.sent(number, len_bytes, false, now_ms);
             now_ms += latency_ms;
@@ -261,7 +265,9 @@ mod tests {
     #[test]
     fn a_path_stays_busy_with_a_short_queue_when_its_bandwidth_or_latency_changes() {
         for value_bytes in [1 << 10, 256 << 10] {
-            let (window, flights, number) = (Window::new(), VecDeque::new(), u64::MAX - 9);
+            let window = Window::new();
+            let flights = VecDeque::new();
+            let number = u64::MAX - 9;
             let mut path = Path { window, value_bytes, now_ms: 0, number, free_at_ms: 0, flights };
             for (bytes_per_ms, base_ms) in [(12_500, 1), (500_000, 1), (2_500, 1), (12_500, 200)] {
                 path.run(bytes_per_ms, base_ms);

@@ -160,7 +160,8 @@ fn parse_vote(text: &str) -> Result<HardState, Box<dyn Error>> {
 fn parse_entry(text: &str) -> Result<Entry, Box<dyn Error>> {
     let (index, rest) = text.split_once('@').ok_or("an entry is INDEX@TERM")?;
     let (term, value_bytes) = rest.split_once(':').unwrap_or((rest, ""));
-    let (index, term) = (Index(index.parse()?), Term(term.parse()?));
+    let index = Index(index.parse()?);
+    let term = Term(term.parse()?);
     if value_bytes.is_empty() {
         return Ok(Entry::noop(index, term));
     }
@@ -174,7 +175,8 @@ fn parse_part(text: &str) -> Result<SnapshotWrite, Box<dyn Error>> {
     let (place, position) = text.split_once(" of ").ok_or("a part is PART/PARTS of INDEX@TERM")?;
     let (part, parts) = place.split_once('/').ok_or("its place is PART/PARTS")?;
     let entry = parse_entry(position)?;
-    let (index, term) = (entry.index(), entry.term());
+    let index = entry.index();
+    let term = entry.term();
     let meta = SnapshotMeta { index, term, ..SnapshotMeta::default() };
     let offset = (part.parse::<u64>()? - 1) * BLOCK_BYTES as u64;
     let data = Bytes::from(vec![0; BLOCK_BYTES]);

@@ -278,7 +278,8 @@ fn assert_safe(view: &View<'_>, target: &Configuration) {
 }
 
 fn join(view: &View<'_>, id: NodeId, member: &Member) -> Admitted {
-    let (known, profile) = (view.formats.get(&id).copied(), view.profiles.get(&id));
+    let known = view.formats.get(&id).copied();
+    let profile = view.profiles.get(&id);
     let managed_urls = profile.filter(|it| it.is_managed).map_or(&[][..], |it| &it.peer_urls);
     let is_rejoining = profile.is_some_and(|it| it.is_rejoining);
     if is_rejoining && view.namesakes(&member.name, id).next().is_some() {
@@ -299,7 +300,8 @@ fn join(view: &View<'_>, id: NodeId, member: &Member) -> Admitted {
 }
 
 fn heal(view: &View<'_>, request: &HealRequest, copy_bytes: u64) -> Admitted {
-    let (free_mib, needed_mib) = (request.free_bytes >> 20, copy_bytes.div_ceil(1 << 20));
+    let free_mib = request.free_bytes >> 20;
+    let needed_mib = copy_bytes.div_ceil(1 << 20);
     if request.old_node.is_some_and(|old| view.configuration.roster.expelled.contains(&old)) {
         return Err(Refusal::Expelled);
     } else if free_mib < needed_mib {
@@ -311,7 +313,8 @@ fn heal(view: &View<'_>, request: &HealRequest, copy_bytes: u64) -> Admitted {
         check_expected(view, NodeId(request.node), &request.member())?;
     }
 
-    let (name, urls) = (&request.name, [format!("http://{}", request.peer_addr)]);
+    let name = &request.name;
+    let urls = [format!("http://{}", request.peer_addr)];
     let known = Format(request.format.try_into().unwrap_or(u8::MAX));
     let target = with_learner(view, NodeId(request.node), &request.member(), Some(known), &urls)?;
     let is_healing = |other: &NodeId| {
@@ -586,11 +589,13 @@ fn replace(view: &View<'_>, id: NodeId) -> Option<Admitted> {
 }
 
 fn manage(view: &View<'_>, change: &MemberChange) -> Admitted {
-    let (id, node) = (change.id, view.configuration.node_of(change.id));
+    let id = change.id;
+    let node = view.configuration.node_of(change.id);
     let is_reserved = view.configuration.roster.reservations().any(|it| it.id == id);
     match (change.kind(), node) {
         (ChangeKind::AddVoter | ChangeKind::AddLearner, _) => {
-            let (mut target, peer_urls) = (unbarred(view, change)?, change.peer_urls.clone());
+            let mut target = unbarred(view, change)?;
+            let peer_urls = change.peer_urls.clone();
             let is_learner = change.kind() == ChangeKind::AddLearner;
             target.roster.seats.push(Seat { id, peer_urls, is_learner, ..Seat::default() });
             Ok(Change { target, reason: format!("{id:x} is reserved for {}", change.peer_urls[0]) })
@@ -601,7 +606,8 @@ fn manage(view: &View<'_>, change: &MemberChange) -> Admitted {
             let seat = target.roster.seat_mut(id);
             if let Some(node) = node.filter(|_| seat.advertised.is_empty()) {
                 let Profile { peer_urls, client_urls, .. } = view.profile_of(node);
-                (seat.advertised, seat.client_urls) = (peer_urls, client_urls);
+                seat.advertised = peer_urls;
+                seat.client_urls = client_urls;
             }
             seat.peer_urls.clone_from(&change.peer_urls);
             Ok(Change { target, reason: format!("{id:x} has the URL {}", change.peer_urls[0]) })

@@ -29,7 +29,8 @@ impl CopyHash {
             self.hash = self.hash.plus(page.state_hash());
             if page.is_last {
                 store.close(&self.view);
-                let (compacted, format) = (store.compacted().0, store.format().0.into());
+                let compacted = store.compacted().0;
+                let format = store.format().0.into();
                 return Some(CopyState { hash: self.hash.0, compacted, format });
             }
         }

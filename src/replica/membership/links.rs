@@ -66,7 +66,8 @@ impl Links {
         config: &Config,
         peers: &Peers,
     ) -> bool {
-        let (own, members) = (&config.gossip.identity, &configuration.members);
+        let own = &config.gossip.identity;
+        let members = &configuration.members;
         let is_displaced = self == Links::Displaced && members.len() > 1;
         let Some(logged) = members.get(&own.id).filter(|_| is_displaced) else { return false };
 

@@ -225,7 +225,9 @@ mod tests {
             (7, 7_000, false, true),
             (6, 7_000 + PATIENCE_MS, false, false),
         ] {
-            let (cluster, from, host) = (ClusterId(cluster), NodeId(1), "h".to_owned());
+            let cluster = ClusterId(cluster);
+            let from = NodeId(1);
+            let host = "h".to_owned();
             let dial = ForeignDial { cluster, from, to: NodeId(3), host };
             let event = neighbours.dialed(dial, &roster, now_ms);
             let listed = Vec::from_iter(neighbours.former_members(now_ms));

@@ -85,7 +85,8 @@ pub(super) enum AddressClaim {
 
 impl Newcomer {
     pub(super) fn new(config: &Config) -> Newcomer {
-        let (identity, is_empty) = (&config.gossip.identity, config.start.restored.is_none());
+        let identity = &config.gossip.identity;
+        let is_empty = config.start.restored.is_none();
         let is_reachable = !is_local(&identity.peer_addr);
         // Any machine may have a further URL on loopback.
         let further = addresses(&config.peer_urls).filter(|it| !is_reachable || !is_local(it));
@@ -337,7 +338,8 @@ mod tests {
 
     #[test]
     fn a_newcomer_joins_only_a_cluster_that_it_means() {
-        let (unlisted, stranger) = (Some(Mismatch::Unlisted), Some(Mismatch::Stranger));
+        let unlisted = Some(Mismatch::Unlisted);
+        let stranger = Some(Mismatch::Stranger);
         for (case, list, members, mismatch) in [
             ("a lost disk", "c=z a=x", "a=x b=y c=z", None),
             ("member add", "d=w a=x", "a=x b=y c=z ?=w", None),

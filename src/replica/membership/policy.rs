@@ -309,7 +309,8 @@ mod tests {
         }
 
         fn follower(&mut self, id: u64, match_index: u64, last_contact_ms: u64) {
-            let (match_index, state) = (Index(match_index), ProgressState::Replicate);
+            let match_index = Index(match_index);
+            let state = ProgressState::Replicate;
             let follower = PeerStatus { match_index, last_contact_ms, state };
             self.followers.insert(NodeId(id), follower);
         }
@@ -410,7 +411,8 @@ mod tests {
         ] {
             let mut scene = beside_newcomer(name, addr);
             for (id, name, url) in [(7, "", "http://added:8401"), (8, "late", "http://late:8401")] {
-                let (name, peer_urls) = (name.to_owned(), vec![url.to_owned()]);
+                let name = name.to_owned();
+                let peer_urls = vec![url.to_owned()];
                 scene.configuration.roster.seats.push(Seat {
                     id,
                     name,
@@ -440,7 +442,8 @@ mod tests {
 
         let view = View { gate: Gate::Closed, ..scene.view() };
         let refusal = |old_node| {
-            let (name, peer_addr) = ("new".to_owned(), "new:8401".to_owned());
+            let name = "new".to_owned();
+            let peer_addr = "new:8401".to_owned();
             let format = Format::LATEST.0.into();
             let request = HealRequest {
                 node: 98,
@@ -1036,8 +1039,8 @@ mod tests {
         use Request::{Heal, Tool};
         let mut scene = mixed_scene();
         let remove = |id, cause| Request::Remove(NodeId(id), cause);
-        let (unforced, forced) =
-            (Cause::Leaves { is_forced: false }, Cause::Leaves { is_forced: true });
+        let unforced = Cause::Leaves { is_forced: false };
+        let forced = Cause::Leaves { is_forced: true };
         let too_few = TooFewVoters { remaining: 2, min_voters: 3 };
         let healed = "n3 has damaged data and returns as a learner";
         for (request, outcome) in [

@@ -68,7 +68,9 @@ impl Poll {
         if peer.answer.as_ref() != Some(&answer) {
             self.busy_until_ms = now_ms + BUSY_MS;
         }
-        (peer.has_ended, peer.has_answered, peer.answer) = (true, true, Some(answer));
+        peer.has_ended = true;
+        peer.has_answered = true;
+        peer.answer = Some(answer);
     }
 
     /// Notes that an exchange with the server at `from` has failed.

@@ -80,7 +80,8 @@ impl Run {
             now_ms: 0,
         };
         for at in 0..count {
-            let (node, name) = (run.prng.next_u64().max(1), at.to_string());
+            let node = run.prng.next_u64().max(1);
+            let name = at.to_string();
             let member = Member { peer_addr: name.clone(), rpc_addr: name.clone(), name };
             let own = ServerInfo::new(NodeId(node), member);
             let disk = Acceptor::default();
@@ -198,7 +199,8 @@ impl Run {
     }
 
     fn start(&mut self, at: usize) {
-        let (cluster, seed) = (ClusterId(self.prng.next_u64().max(1)), self.prng.next_u64());
+        let cluster = ClusterId(self.prng.next_u64().max(1));
+        let seed = self.prng.next_u64();
         let server = &mut self.servers[at];
         let founder = Founder {
             own: server.own.clone(),
@@ -258,7 +260,8 @@ impl Run {
         match progress {
             SearchStep::Store(acceptor) => self.store(process, acceptor),
             SearchStep::Enter(found) => {
-                (self.servers[at].search, self.servers[at].found) = (None, Some(found));
+                self.servers[at].search = None;
+                self.servers[at].found = Some(found);
                 self.isolate(at);
             }
             SearchStep::Wait(_) => {}
@@ -286,7 +289,8 @@ impl Run {
     }
 
     fn answer(&mut self, at: usize, asker: &StateRequest) -> Option<StateReply> {
-        let (now_ms, server) = (self.now_ms, &self.servers[at]);
+        let now_ms = self.now_ms;
+        let server = &self.servers[at];
         if let Some(found) = &server.found {
             let restored = self.servers.iter().filter(|it| it.copy.is_some());
             let holders =

@@ -81,7 +81,8 @@ mod tests {
 
     #[test]
     fn an_obstacle_is_logged_once_and_only_if_it_lasts() {
-        let (mut obstacles, mut output) = (Obstacles::default(), Output::<()>::new(false));
+        let mut obstacles = Obstacles::default();
+        let mut output = Output::<()>::new(false);
         for (now_s, count, is_logged) in
             [(0, 1, false), (4, 0, false), (5, 1, false), (10, 1, true), (99, 1, false)]
         {

@@ -24,7 +24,8 @@ impl View<'_> {
     /// Compares a member with this leader's seeds.
     pub(super) fn standby(&self, id: NodeId) -> Standby {
         let Configuration { members, roster, .. } = self.configuration;
-        let (addr, book) = (&members[&id].peer_addr, self.addresses);
+        let addr = &members[&id].peer_addr;
+        let book = self.addresses;
 
         // With slow disks, a member can be due for removal before it stops counting as one that keeps up.
         let mut others = members.iter().filter(|(other, _)| **other != id);

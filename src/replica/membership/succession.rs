@@ -150,7 +150,8 @@ mod tests {
             let name = format!("n{}", id.0);
             (id, Member { peer_addr: format!("{name}:1"), rpc_addr: format!("{name}:2"), name })
         };
-        let (voters, members) = ([A, B, C].into(), [A, B, C].map(member).into());
+        let voters = [A, B, C].into();
+        let members = [A, B, C].map(member).into();
         let mut configuration = Configuration { voters, members, ..Configuration::default() };
         let peer_urls = vec!["http://reserved:1".to_owned()];
         configuration.roster.seats.push(Seat { id: 9, peer_urls, ..Seat::default() });

@@ -22,7 +22,9 @@ struct Search {
 }
 
 fn founder(bootstrap: Bootstrap) -> Founder {
-    let (own, cluster, seats) = (empty(1).from, ClusterId(100), Vec::new());
+    let own = empty(1).from;
+    let cluster = ClusterId(100);
+    let seats = Vec::new();
     Founder {
         own,
         copy: None,
@@ -374,7 +376,8 @@ fn a_blank_server_gives_its_cluster_up_only_if_no_seed_has_its_data() {
 
 #[test]
 fn an_answer_is_as_old_as_its_question() {
-    let (mut poll, to) = (discovery(&[2]).poll, addr(2));
+    let mut poll = discovery(&[2]).poll;
+    let to = addr(2);
     for (asked_ms, is_newer) in [(0, false), (3_000, false), (6_000, true)] {
         assert_eq!(poll.due(&[&to].into(), asked_ms).len(), 1);
         poll.answered(&to, empty(2), asked_ms + 2_900);
@@ -384,7 +387,9 @@ fn an_answer_is_as_old_as_its_question() {
 
 #[test]
 fn a_seed_is_missed_once_gossip_doubts_it_whatever_it_last_answered() {
-    let (mut discovery, mut own, seed) = (discovery(&[2]), gossip(1), addr(2));
+    let mut discovery = discovery(&[2]);
+    let mut own = gossip(1);
+    let seed = addr(2);
     assert!(discovery.misses_seed(&own));
 
     discovery.poll.due(&[&seed].into(), 0);

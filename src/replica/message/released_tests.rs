@@ -70,7 +70,10 @@ fn texts(text: &str) -> Vec<String> {
 
 #[test]
 fn each_peer_message_has_its_released_bytes() {
-    let (id, term, index, revision) = (1, Term(2), Index(3), Revision(4));
+    let id = 1;
+    let term = Term(2);
+    let index = Index(3);
+    let revision = Revision(4);
     let txn = Effect::Txn(Box::new(TxnResponse { succeeded: true, ..TxnResponse::default() }));
     let report = Report {
         role: Role::Leader,
@@ -143,7 +146,8 @@ fn each_peer_message_has_its_released_bytes() {
 fn each_raft_message_has_its_released_bytes() {
     use raft::Message;
     let (term, index, at) = (Term(9), Index(1), Position { index: Index(2), term: Term(3) });
-    let (voters, members) = ([NodeId(1)].into(), [(NodeId(1), member())].into());
+    let voters = [NodeId(1)].into();
+    let members = [(NodeId(1), member())].into();
     let configuration = Configuration { voters, members, ..Configuration::default() };
     let meta = SnapshotMeta { index, term: Term(2), revision: Revision(3), configuration };
     let chunk = format!("0e #9 #1 #2 #3 13000000 {SOLE_VOTER} #4 01 'data");

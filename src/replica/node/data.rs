@@ -333,8 +333,10 @@ impl<R> Replica<R> {
         if self.has_caught_up() {
             self.persistence.shrink_files(&mut self.raft, now_ms);
         }
-        let (pressure, is_freeing) = (self.pressure(), self.is_freeing());
-        let (is_trimming, store) = (self.applier.is_trimming(), self.applier.reader());
+        let pressure = self.pressure();
+        let is_freeing = self.is_freeing();
+        let is_trimming = self.applier.is_trimming();
+        let store = self.applier.reader();
         if self.capacity.relieve_memory(store, pressure, is_freeing, is_trimming, now_ms) {
             self.applier.begin_defragmentation();
         }

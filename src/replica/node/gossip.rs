@@ -23,7 +23,9 @@ impl<R> Replica<R> {
                 gossip::Effect::Changed(member) => {
                     changed = true;
                     self.report_namesake(&member);
-                    let (name, id, state) = (member.name, member.id, member.state);
+                    let name = member.name;
+                    let id = member.id;
+                    let state = member.state;
                     self.event(Event::Member { name, id, state });
                 }
             }
@@ -108,8 +110,8 @@ impl<R> Replica<R> {
 
     /// Estimates the disk space of a new member: the log, a spare segment and a snapshot.
     fn copy_bytes(&self) -> u64 {
-        let (log_bytes, segments) =
-            (self.storage().log_bytes(), self.storage().log_segments() as u64);
+        let log_bytes = self.storage().log_bytes();
+        let segments = self.storage().log_segments() as u64;
         let has_snapshot = self.storage().snapshot_index() > Index(0);
         let snapshot_bytes = if has_snapshot { self.store().memory_bytes() as u64 } else { 0 };
         log_bytes + log_bytes / segments.max(1) + snapshot_bytes

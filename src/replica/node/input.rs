@@ -116,7 +116,8 @@ impl<R> Replica<R> {
 
     /// Handles any other message. Some count only from the leader, from a member, or at the leader.
     fn control_message(&mut self, from: NodeId, message: PeerMessage, now_ms: u64) {
-        let (is_from_leader, is_leader) = (self.leadership.leader == Some(from), self.is_leader());
+        let is_from_leader = self.leadership.leader == Some(from);
+        let is_leader = self.is_leader();
         let is_member = self.raft.configuration().contains(from);
         match message {
             PeerMessage::Leave { .. }

@@ -29,7 +29,8 @@ impl<R> Replica<R> {
     /// Returns the reason why clients should not be sent to this server, if there is one.
     #[must_use]
     pub fn unready(&self) -> Option<Unready> {
-        let (applied, is_leader) = (&self.applier.applied().configuration, self.is_leader());
+        let applied = &self.applier.applied().configuration;
+        let is_leader = self.is_leader();
         // The end of a joint change needs the votes of the outgoing voters, not those of the incoming ones.
         let votes = || {
             applied.voters.contains(&self.id)

@@ -375,7 +375,8 @@ impl<R> Replica<R> {
         if id != self.id {
             return self.peers.condition_of(id).unwrap_or_default();
         }
-        let (slowness, disk) = (self.slowness(), self.persistence.disk_use());
+        let slowness = self.slowness();
+        let disk = self.persistence.disk_use();
         Condition {
             slow_disk_ms: slowness.disk_ms.unwrap_or(0),
             slow_link_ms: slowness.link.map_or(0, |(took_ms, _)| took_ms),

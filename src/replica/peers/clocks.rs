@@ -84,7 +84,8 @@ mod tests {
     #[test]
     fn both_members_learn_of_a_skew_and_a_delay_is_none() {
         for (ahead_ms, delay_ms, found_ms) in [(600_000, 10, 599_990), (0, 30_000, 0)] {
-            let (mut early, mut late) = (peers(ahead_ms), peers(0));
+            let mut early = peers(ahead_ms);
+            let mut late = peers(0);
             late.condition_received(OTHER, early.stamp(Condition::default(), OTHER, 0), delay_ms);
             let answer = late.stamp(Condition::default(), OTHER, delay_ms);
             early.condition_received(OTHER, answer, 2 * delay_ms);
@@ -97,7 +98,8 @@ mod tests {
 
     #[test]
     fn a_skew_and_its_end_are_logged_once_and_an_older_release_has_none() {
-        let (mut peers, mut output) = (peers(0), Output::<()>::new(false));
+        let mut peers = peers(0);
+        let mut output = Output::<()>::new(false);
         let member = Member { name: "b".into(), peer_addr: "b:1".into(), rpc_addr: "b:2".into() };
         let configuration =
             Configuration { members: [(OTHER, member)].into(), ..Configuration::default() };

@@ -52,7 +52,8 @@ impl Peers {
             if peer.is_connected() && configuration.contains(*id) {
                 output.send(*id, PeerMessage::AskReport);
             } else {
-                (peer.report, peer.condition) = (None, None);
+                peer.report = None;
+                peer.condition = None;
             }
         }
     }
@@ -114,7 +115,8 @@ impl Peers {
     pub(crate) fn report_received(&mut self, from: NodeId, report: Report, now_ms: u64) {
         let peer = self.record(from);
         peer.max_memory_bytes = usize::try_from(report.max_memory_bytes).ok();
-        (peer.report, peer.poll_at_ms) = (Some((report, now_ms)), now_ms + POLL_MS);
+        peer.report = Some((report, now_ms));
+        peer.poll_at_ms = now_ms + POLL_MS;
     }
 
     /// Returns the report of a peer, or `None` if it has not answered recently.

@@ -172,7 +172,8 @@ mod tests {
             deliver(&mut remote, &mut local, phase, now_ms);
 
             while let Some(Action::Event(event)) = output.next_action() {
-                let (name, addr) = ("n2".to_owned(), "10.0.0.2:8401".to_owned());
+                let name = "n2".to_owned();
+                let addr = "10.0.0.2:8401".to_owned();
                 assert_eq!(event, Event::UdpBlocked { name, addr });
                 seconds.push(now_ms / 1_000);
             }

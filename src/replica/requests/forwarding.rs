@@ -108,7 +108,8 @@ impl<R> Requests<R> {
         }
         let pause_ms = (2 * cx.raft.timing().settle_ms()) << self.forwarding.doublings;
         self.forwarding.overdue_at_ms = now_ms + pause_ms;
-        let (term, BatchId { origin, number }) = (cx.leadership.term.0, id);
+        let term = cx.leadership.term.0;
+        let BatchId { origin, number } = id;
         cx.output.send(leader, PeerMessage::Propose(Proposal { term, origin, number, commands }));
     }
 

@@ -51,7 +51,8 @@ pub(super) struct Serving {
 impl Serving {
     /// Notes the result of a read round.
     pub(super) fn confirmed(&mut self, index: Index, now_ms: u64) {
-        (self.committed, self.informed_ms) = (self.committed.max(index), now_ms);
+        self.committed = self.committed.max(index);
+        self.informed_ms = now_ms;
     }
 
     /// Leaves a pause of the process out of the time without progress.
@@ -68,7 +69,8 @@ impl Serving {
 impl<R> Requests<R> {
     /// Notes that data of the log has reached the disk, or is arriving.
     pub(crate) fn log_progressed(&mut self, now_ms: u64) {
-        (self.serving.informed_ms, self.serving.progress_ms) = (now_ms, now_ms);
+        self.serving.informed_ms = now_ms;
+        self.serving.progress_ms = now_ms;
     }
 
     /// Returns whether committed entries reach neither this server's disk nor its store.
@@ -149,9 +151,12 @@ impl<R> Requests<R> {
         cx: &mut Context<'_, R>,
         now_ms: u64,
     ) {
-        let (serving, leadership, raft) = (&mut self.serving, cx.leadership, &*cx.raft);
+        let serving = &mut self.serving;
+        let leadership = cx.leadership;
+        let raft = &*cx.raft;
         let is_reachable = |id| id == leadership.local || cx.peers.is_connected(id) && !is_dead(id);
-        let (configuration, has_leader) = (raft.configuration(), leadership.leader.is_some());
+        let configuration = raft.configuration();
+        let has_leader = leadership.leader.is_some();
         if let Some(missing) =
             serving.majority.observe(configuration, is_reachable, has_leader, raft.timing(), now_ms)
             // The advice to recover would make a second cluster beside the outdated members.

@@ -111,7 +111,8 @@ impl<R> Batch<R> {
         let mut builder = EntryBuilder::new(EntryKind::Commands, command.len_bytes());
         builder.push(command);
         let copied_bytes = command.txn().map_or(0, max_copied_bytes);
-        let (waiters, class) = (vec![waiter], Class::Writes);
+        let waiters = vec![waiter];
+        let class = Class::Writes;
         Batch { builder, waiters, since_ms, sent_ms: since_ms, class, copied_bytes, term: None }
     }
 
@@ -153,13 +154,18 @@ impl<R> Batch<R> {
     /// `None` if that would be the whole batch.
     fn cut(&mut self, max_bytes: usize) -> Option<Batch<R>> {
         let body = Some(self.builder.body()).filter(|body| body.len() > max_bytes)?;
-        let (mut sizes, mut taken, mut count, mut len_bytes) = (command_sizes(body), 0, 0, 0);
+        let mut sizes = command_sizes(body);
+        let mut taken = 0;
+        let mut count = 0;
+        let mut len_bytes = 0;
         for waiter in &self.waiters {
             let more_bytes: usize = sizes.by_ref().take(waiter.count() as usize).sum();
             if taken > 0 && len_bytes + more_bytes > max_bytes {
                 break;
             }
-            (taken, count, len_bytes) = (taken + 1, count + waiter.count(), len_bytes + more_bytes);
+            taken = taken + 1;
+            count = count + waiter.count();
+            len_bytes = len_bytes + more_bytes;
         }
         drop(sizes);
         let rest = Some(&body[len_bytes..]).filter(|rest| !rest.is_empty())?;
@@ -424,7 +430,8 @@ impl<R> Writes<R> {
 
     /// Records a batch that is sent to the leader. Returns its name and commands.
     pub(super) fn forward(&mut self, to: NodeId, batch: Batch<R>, now_ms: u64) -> (BatchId, Bytes) {
-        let (len_bytes, is_divisible) = (batch.builder.len_bytes(), batch.waiters.len() > 1);
+        let len_bytes = batch.builder.len_bytes();
+        let is_divisible = batch.waiters.len() > 1;
         self.flow.unreceived.sent(self.next.number, len_bytes, is_divisible, now_ms);
         self.number(to, Batch { sent_ms: now_ms, ..batch })
     }
@@ -457,7 +464,9 @@ impl<R> Writes<R> {
     /// Places the proposals of this process that a committed entry names. Takes the waiters of those
     /// that can never be committed: they are of an earlier term, or a later proposal has passed them.
     pub(super) fn find_proposals(&mut self, entry: &Entry) -> Vec<Waiter<R>> {
-        let (index, term, origin) = (entry.index(), entry.term(), self.next.origin);
+        let index = entry.index();
+        let term = entry.term();
+        let origin = self.next.origin;
         let mut passed = 0;
         if self.forwarded.is_empty() {
             return Vec::new();
@@ -863,7 +872,8 @@ mod tests {
         writes.push(Waiter::Local(1), &set("a", 1), 0);
         forward(&mut writes);
         writes.push(Waiter::Local(2), &set("b", 1), 5);
-        let (not_done, unknown) = (writes.expire_queued(6), writes.expire_in_flight(6));
+        let not_done = writes.expire_queued(6);
+        let unknown = writes.expire_in_flight(6);
         assert_eq!((tickets(&not_done), tickets(&unknown)), (vec![2], vec![1]));
         assert!(writes.is_empty());
     }

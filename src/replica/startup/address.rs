@@ -96,7 +96,8 @@ impl PeerSettings {
         stored.unwrap_or_else(|| {
             let listed = listing.and_then(|it| self.overriding(it, lookup));
             let moved = listed.as_ref().and_then(|peer_urls| {
-                let (peer_urls, advertised) = (peer_urls.clone(), self.urls.clone());
+                let peer_urls = peer_urls.clone();
+                let advertised = self.urls.clone();
                 Seat { peer_urls, advertised, ..Seat::default() }.moved_to()
             });
             let addr = moved.unwrap_or_else(|| self.addr.clone());
@@ -105,7 +106,8 @@ impl PeerSettings {
                 Some(Some(local)) if local.is_empty() => Presence::Foreign,
                 _ => Presence::Local,
             };
-            let (urls, reach) = (self.urls.clone(), self.reach(&addr, lookup));
+            let urls = self.urls.clone();
+            let reach = self.reach(&addr, lookup);
             Advertised { addr, urls, presence, listed, reach }
         })
     }
@@ -131,7 +133,8 @@ impl PeerSettings {
             (is_local_only(it), std::cmp::Reverse(self.reach(it, lookup)), as_last(it).is_none())
         };
         let best = addresses(&urls).min_by_key(rank).filter(|it| !self.is_wider_than(it))?;
-        let (reach, addr) = (self.reach(&best, lookup), as_last(&best).cloned().unwrap_or(best));
+        let reach = self.reach(&best, lookup);
+        let addr = as_last(&best).cloned().unwrap_or(best);
         let presence = match reach {
             Reach::Elsewhere => Presence::Displaced,
             Reach::Unknown => Presence::Unknown,

@@ -78,7 +78,8 @@ impl ForceCheck {
         intent: &Intent,
     ) -> Result<Option<Self>, Refusal> {
         let home = state.home;
-        let (disk, unrecovered) = (Folder(files, home.dir()), |it| Refusal::unrecovered(&it, home));
+        let disk = Folder(files, home.dir());
+        let unrecovered = |it| Refusal::unrecovered(&it, home);
         let found = remains(&disk).map_err(unrecovered)?;
         let (Some(id), Some(Some(cluster))) = (found.node, found.cluster) else { return Ok(None) };
         let log = log.map_err(unrecovered)?.ok_or_else(Refusal::nothing_to_force)?;
@@ -166,7 +167,8 @@ impl ForceCheck {
         }
         let was_rival = self.rivals.as_ref().is_some_and(|it| it.ids.contains(&server.id));
 
-        let (name, voters) = (&server.name, &self.configuration.voters);
+        let name = &server.name;
+        let voters = &self.configuration.voters;
         let rank = |member: &MemberState| member.forcing.map(|log| (log.term, log.index, log.node));
         let has_majority = self.running.intersection(voters).count() > voters.len() / 2;
         let refusal = if other.replaces.contains(&own.cluster) {

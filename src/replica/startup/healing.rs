@@ -138,7 +138,8 @@ impl HealRequester {
             .extend(members.into_iter().take(MAX_LEARNED.saturating_sub(self.members.len())));
         match answer {
             HealAnswer::Granted if cluster != 0 => {
-                let (node, cluster) = (NodeId(self.request.node), Some(ClusterId(cluster)));
+                let node = NodeId(self.request.node);
+                let cluster = Some(ClusterId(cluster));
                 self.outcome = Some(Ok(Identity { node, cluster }));
             }
             HealAnswer::Refused => _ = self.outcome.get_or_insert(Err(reason)),

@@ -72,7 +72,8 @@ impl Rebuilt {
         match part {
             SnapshotPart::Header { cluster, meta, compacted, .. } => {
                 self.store.restore(meta.revision, compacted);
-                (self.cluster, self.meta) = (cluster, meta);
+                self.cluster = cluster;
+                self.meta = meta;
             }
             SnapshotPart::Items(items) => self.store.load(&items),
             SnapshotPart::Leases(leases) => self.store.load_leases(&leases),
@@ -114,7 +115,8 @@ impl Rebuilt {
         assert!(revision >= store.revision(), "a revision never falls");
         let is_bumped = revision > store.revision();
         let meta = SnapshotMeta { revision, ..meta };
-        let (mut compacted, keys) = (store.history_start(), store.len());
+        let mut compacted = store.history_start();
+        let keys = store.len();
         if is_bumped && let Some(start) = &mut compacted {
             start.revision = Bump::compacted_at(revision);
         }

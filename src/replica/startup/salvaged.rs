@@ -289,7 +289,8 @@ mod tests {
 
         for (is_whole, leases) in [(true, 0), (false, 1)] {
             let mut salvaged = Salvaged::new(ClusterId(1), 0);
-            let (cluster, meta) = (ClusterId(1), meta.clone());
+            let cluster = ClusterId(1);
+            let meta = meta.clone();
             salvaged.load(SnapshotPart::Header { cluster, meta, compacted, keys: 1 });
             salvaged.load(SnapshotPart::Items(vec![item.clone()]));
             salvaged.loaded(is_whole);

@@ -332,7 +332,8 @@ impl Startup {
             // etcd has run, and changed nothing. The other founders rely on this copy's id and ballots.
             return Ok(files.replace(&state.home.path(layout::IMPORTED), import_record(state))?);
         }
-        let (listed, is_move) = (backup.listed, backup.etcd_id != 0);
+        let listed = backup.listed;
+        let is_move = backup.etcd_id != 0;
         let is_in_member = is_move || self.intent.home() == Home::Member;
         let home = if is_in_member { Home::Member } else { state.home };
         if !is_move {
@@ -389,7 +390,8 @@ impl Startup {
 
     /// Makes a restored copy a member. Without a decision of several founders, its own cluster counts.
     fn adopt(&mut self, files: &mut impl Files, state: Directory) -> Result<(), Refusal> {
-        let (old, own) = (state.home, state.identity.expect("a restored copy has an identity"));
+        let old = state.home;
+        let own = state.identity.expect("a restored copy has an identity");
         let found = remains(&Folder(files, old.dir()));
         let alone = Founded {
             cluster: own.cluster.unwrap_or_else(|| draw_cluster(&mut self.prng)),

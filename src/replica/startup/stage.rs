@@ -223,8 +223,8 @@ fn write_snapshot(
     };
     let meta = SnapshotMeta { index: Index(1), term: Term(1), configuration, ..meta };
     execute(files, dir, storage.snapshot_begin(SOURCE, meta.index))?;
-    let (mut encoder, mut offset) =
-        (Some(SnapshotEncoder::with_keys(cluster, &meta, compacted, keys)), 0);
+    let mut encoder = Some(SnapshotEncoder::with_keys(cluster, &meta, compacted, keys));
+    let mut offset = 0;
     while encoder.is_some() {
         for piece in state.copy(files, &mut encoder)? {
             let len_bytes = piece.len() as u64;
@@ -243,7 +243,8 @@ fn write_snapshot(
 /// # Errors
 /// When a part cannot be read.
 pub fn snapshot_bytes<E>(parts: impl Iterator<Item = Result<SnapshotPart, E>>) -> Result<u64, E> {
-    let (mut encoder, mut bytes) = (None, 0);
+    let mut encoder = None;
+    let mut bytes = 0;
     for part in parts {
         match part? {
             SnapshotPart::Header { cluster, meta, compacted, keys } => {

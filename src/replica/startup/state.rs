@@ -329,7 +329,8 @@ pub fn find_home(files: &impl Files, preferred: Home) -> io::Result<Home> {
         Quarantine::parse(name).is_some()
             || [layout::FORMER_MEMBER, layout::FORCED_BACKUP, layout::STAGED].contains(&name)
     };
-    let (member, top) = (files.names(Home::Member.dir())?, files.names("")?);
+    let member = files.names(Home::Member.dir())?;
+    let top = files.names("")?;
     let tests: [&dyn Fn(&str) -> bool; 2] = [&layout::is_data, &is_trace];
     let found = tests.iter().find_map(|test| {
         let homes = [(Home::Member, &member), (Home::Top, &top)];

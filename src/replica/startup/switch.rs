@@ -38,7 +38,8 @@ pub(super) fn remove_surplus(files: &mut impl Files, home: Home) -> io::Result<(
     // The newest snapshot may have got its name just before the end.
     files.sync(home.dir())?;
 
-    let (mut surplus, mut snapshots) = (Vec::new(), Vec::new());
+    let mut surplus = Vec::new();
+    let mut snapshots = Vec::new();
     for file in files.names(home.dir())?.iter().filter_map(|name| FileName::parse(name)) {
         match file {
             FileName::Spare(_) | FileName::SnapshotTemp(..) => surplus.push(file),
@@ -79,7 +80,8 @@ pub(super) fn finish_quarantine(files: &mut impl Files, home: Home, path: &str) 
 /// Replaces the old files by those that are staged in `home`. Returns the quarantine of the old ones, if
 /// this call has made it.
 pub(super) fn switch(files: &mut impl Files, home: Home) -> io::Result<Option<String>> {
-    let (staged, mut quarantined) = (home.path(layout::STAGED), None);
+    let staged = home.path(layout::STAGED);
+    let mut quarantined = None;
     let [ready, moving] = [layout::READY, layout::MOVING].map(|name| join(&staged, name));
     if let Some(name) = files.read_mark(&ready)? {
         let quarantine = Quarantine::parse(&String::from_utf8_lossy(&name));

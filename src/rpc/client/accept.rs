@@ -80,7 +80,8 @@ impl ClientAcceptor {
             }
         })];
         for (listener, services) in listeners {
-            let (acceptor, first) = (Rc::clone(&acceptor), listener.addr().as_ip());
+            let acceptor = Rc::clone(&acceptor);
+            let first = listener.addr().as_ip();
             let accept = move |listener| Rc::clone(&acceptor).accept_all(listener, services);
             tasks.push(runtime::spawn(accept(listener)));
 

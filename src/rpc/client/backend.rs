@@ -100,7 +100,8 @@ impl Router {
         request: Option<Permit>,
     ) -> CallId {
         let generation = self.generation.replace(self.generation.get().wrapping_add(1));
-        let (inbox, token) = (Rc::clone(inbox), Some(token));
+        let inbox = Rc::clone(inbox);
+        let token = Some(token);
         let route =
             Destination { generation, inbox, token, _request_bytes: request, _envelope: envelope };
         let slot = self.routes.borrow_mut().insert(route) as u32;
@@ -120,7 +121,8 @@ impl Router {
         let mut routes = self.routes.borrow_mut();
         let Destination { generation, inbox, token, .. } = &routes[call.slot as usize];
         assert_eq!(*generation, call.generation, "a call ends once");
-        let (is_open, is_end) = (token.is_some(), matches!(output, Output::End(_)));
+        let is_open = token.is_some();
+        let is_end = matches!(output, Output::End(_));
         if let Some(token) = token {
             inbox.push(*token, output);
         }

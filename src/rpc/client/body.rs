@@ -178,7 +178,8 @@ impl<S: RequestBody> Body<S> {
         while !self.has_ended {
             self.stream.release(std::mem::take(&mut self.withheld_bytes), 0);
             let data = ready!(self.stream.poll_data(cx)?);
-            (self.has_ended, self.withheld_bytes) = (data.is_none(), data.map_or(0, |it| it.len()));
+            self.has_ended = data.is_none();
+            self.withheld_bytes = data.map_or(0, |it| it.len());
         }
         Poll::Ready(Ok(()))
     }
@@ -312,7 +313,8 @@ impl<S: RequestBody> Body<S> {
         budgets: &mut RequestBudgets,
         cx: &mut Context<'_>,
     ) -> Poll<Result<Option<Bytes>, Abort>> {
-        let (small_bytes, work_bytes) = (self.small_bytes(budgets), &mut budgets.work_bytes);
+        let small_bytes = self.small_bytes(budgets);
+        let work_bytes = &mut budgets.work_bytes;
         if *work_bytes >= Limits::MAX_MESSAGE_BYTES && self.decoder.translates() {
             cx.waker().wake_by_ref();
             return Poll::Pending;

@@ -548,7 +548,8 @@ impl<B: Backend, R: Responder> Calls<B, R> {
 
     /// Ends a call of `sending`.
     fn finish(&mut self, Sending { call, streaming, .. }: Sending<R>, result: Result<(), Abort>) {
-        let (outflow, &CallOptions { method, codec, .. }) = (streaming.outflow, &call.options);
+        let outflow = streaming.outflow;
+        let &CallOptions { method, codec, .. } = &call.options;
         let mut failure = match self.end_pipeline(call.token, result) {
             Ok(()) => None,
             Err(Abort::Failed(error)) if outflow.has_begun => {

@@ -237,7 +237,8 @@ impl<B: Backend, T: Transport> ClientConnection<B, T> {
     fn poll_alarm(&mut self, now: Instant, cx: &mut Context<'_>) -> Result<(), ConnectionEnd> {
         self.calls.expire(now);
         if now >= self.next_tick {
-            let (limits, usage) = (&self.port.limits, self.slot.usage.get());
+            let limits = &self.port.limits;
+            let usage = self.slot.usage.get();
             let tick = Duration::from_millis(limits.tick_ms);
             self.next_tick = now + tick;
             let has_read = self.transport.tick(usage, limits, cx)?;

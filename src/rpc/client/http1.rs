@@ -63,7 +63,8 @@ struct SocketState {
 impl Http1 {
     /// Creates the transport of a client that has sent `received` so far.
     pub(super) fn new(stream: &Rc<RefCell<Stream>>, received: Vec<u8>) -> Http1 {
-        let (stream, state) = (Rc::clone(stream), Rc::new(SocketState::default()));
+        let stream = Rc::clone(stream);
+        let state = Rc::new(SocketState::default());
         let io = HyperIo {
             stream: Rc::clone(&stream),
             state: Rc::clone(&state),
@@ -106,7 +107,8 @@ impl Transport for Http1 {
             self.is_established = true;
             let (head, incoming) = request.into_parts();
             let body = WindowedBody { incoming, withheld_bytes: 0, reader: None };
-            let (state, connection) = (Rc::clone(&self.state), cx.waker().clone());
+            let state = Rc::clone(&self.state);
+            let connection = cx.waker().clone();
             calls.open(
                 &head,
                 body,

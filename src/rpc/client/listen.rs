@@ -113,7 +113,8 @@ impl<B: Backend> Connections<B> {
         let limits = &self.port.limits;
         let Some(slot) = self.slots.borrow_mut().admit(origin_of(addr), limits, Instant::now())
         else {
-            let (client, open) = (name(addr), limits.max_connections);
+            let client = name(addr);
+            let open = limits.max_connections;
             return self
                 .warn(|| format!("{client} was refused: {open} connections are open already"));
         };
@@ -212,7 +213,8 @@ async fn serve_connection<B: Backend>(
 /// Returns the client's first bytes, and whether they begin a request of HTTP/1.
 async fn read_first(stream: &mut Stream) -> Result<(Vec<u8>, bool), ConnectionEnd> {
     const HTTP2: &[u8] = b"PRI ";
-    let (mut received, mut len) = (vec![0; FIRST_READ_BYTES], 0);
+    let mut received = vec![0; FIRST_READ_BYTES];
+    let mut len = 0;
     while HTTP2.starts_with(&received[..len]) {
         let read = poll_fn(|cx| stream.poll_read(cx, &mut received[len..])).await;
         match read.map_err(|error| (error.kind(), error)) {

@@ -65,7 +65,8 @@ impl Lobby {
     pub(super) async fn hold(&self, socket: &Socket, scheme: Scheme) {
         let _kept = Kept::new(socket);
         let needs_answer = async {
-            let (mut first, mut pause) = (vec![0; PEEK_BYTES], PAUSES.0);
+            let mut first = vec![0; PEEK_BYTES];
+            let mut pause = PAUSES.0;
             while let Ok(len @ 1..PEEK_BYTES) = socket.peek(&mut first).await
                 && awaits_greeting(&first[..len], scheme)
                 && !socket.is_closed_by_peer()
@@ -210,7 +211,8 @@ mod tests {
 
     #[test]
     fn under_tls_only_the_grpc_of_other_libraries_waits() {
-        let (modern, all) = (&[&rustls::version::TLS13], rustls::ALL_VERSIONS);
+        let modern = &[&rustls::version::TLS13];
+        let all = rustls::ALL_VERSIONS;
         let waits = |hello: Vec<u8>| awaits_greeting(&hello, Scheme::Tls);
 
         assert!(waits(hello(&["h2"], modern)));

@@ -65,7 +65,9 @@ pub(super) fn parse(path: &str, head: &Parts) -> Result<Option<KeyCall>, Error> 
         return Err(Error::MalformedHeader(fault.to_owned()));
     }
 
-    let (query, matched, unmatched) = (head.uri.query(), field(IF_MATCH), field(IF_NONE_MATCH));
+    let query = head.uri.query();
+    let matched = field(IF_MATCH);
+    let unmatched = field(IF_NONE_MATCH);
     KeyCall::parse(verb, path.as_bytes(), query, matched.as_deref(), unmatched.as_deref()).map(Some)
 }
 
@@ -226,7 +228,8 @@ pub(super) fn method_not_allowed() -> Response<Bytes> {
 }
 
 fn error(status: StatusCode, code: Code, message: &str, outcome: Outcome) -> Response<Bytes> {
-    let (message, outcome) = (reply::shortened(message), <&str>::from(outcome));
+    let message = reply::shortened(message);
+    let outcome = <&str>::from(outcome);
     let body = json!({ "code": code as u8, "message": message, "outcome": outcome });
     let mut response = reply::whole(status, reply::JSON, format!("{body}\n"));
     if status == StatusCode::UNAUTHORIZED {

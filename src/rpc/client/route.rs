@@ -117,7 +117,8 @@ fn of_grpc(
     metadata: &Metadata<'_>,
     credentials: &mut CredentialReader,
 ) -> Result<CallOptions, Error> {
-    let (path, headers) = (head.uri.path(), &head.headers);
+    let path = head.uri.path();
+    let headers = &head.headers;
     let method = Method::by_path(path).ok_or_else(|| Error::UnknownMethod(path.to_owned()))?;
     let is_gzip = match metadata.encoding.map(HeaderValue::as_bytes) {
         None | Some(b"identity") => false,
@@ -164,7 +165,8 @@ fn of_http(
     config: &PortConfig,
     credentials: &mut CredentialReader,
 ) -> Route {
-    let (Parts { method: verb, uri, headers, .. }, services) = (head, remote.services);
+    let Parts { method: verb, uri, headers, .. } = head;
+    let services = remote.services;
     let key = uri.path().strip_prefix(raw::PREFIX).filter(|_| services.gateway);
     let is_browser = is_browser(headers) || key.is_some() && may_be_script(headers);
     let is_misdirected =
@@ -303,8 +305,10 @@ mod tests {
         let (verb, path) = target.split_once(' ').unwrap();
         let request = http::Request::builder().version(Version::HTTP_2).method(verb).uri(path);
         let request = headers.iter().fold(request, |it, (name, value)| it.header(*name, *value));
-        let (origin, services) = ([127, 0, 0, 1].into(), Services::api(Scheme::Either));
-        let (access, source) = (Access::Client, Default::default());
+        let origin = [127, 0, 0, 1].into();
+        let services = Services::api(Scheme::Either);
+        let access = Access::Client;
+        let source = Default::default();
         let remote = Remote { origin, services, access, user: None, is_encrypted, source };
         let config = PortConfig { hosts: vec!["*".to_owned()], ..PortConfig::default() };
         let head = request.body(()).unwrap().into_parts().0;

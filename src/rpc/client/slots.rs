@@ -116,7 +116,8 @@ impl Slots {
         let largest = largest.filter(|it| self.held_by(*it) > self.held_by(asking) + 1);
         let closes_own = largest.is_none() && self.held_by(asking) > 0;
         let order = |slot: &&Rc<Slot>| {
-            let (usage, largest) = (slot.usage.get(), largest.unwrap_or(asking));
+            let usage = slot.usage.get();
+            let largest = largest.unwrap_or(asking);
             (slot.origin != largest && (usage.is_established || closes_own), usage)
         };
         let next = sample.min_by_key(order)?;
@@ -133,7 +134,9 @@ mod tests {
     #[test]
     fn one_executor_may_have_all_connections_and_another_still_takes_one() {
         let limits = Limits { max_connections: 10, ..Limits::default() };
-        let (all_open, client, now) = (Arc::default(), [127, 0, 0, 1].into(), Instant::now());
+        let all_open = Arc::default();
+        let client = [127, 0, 0, 1].into();
+        let now = Instant::now();
         let [mut first, mut second] = [(); 2].map(|()| Slots::new(Arc::clone(&all_open)));
         let fill = |slots: &mut Slots| {
             std::iter::from_fn(|| slots.admit(client, &limits, now)).collect::<Vec<_>>()
@@ -147,7 +150,8 @@ mod tests {
     #[test]
     fn among_many_connections_only_the_client_with_the_most_loses_any() {
         let limits = Limits { max_connections: 20 * SAMPLE, ..Limits::default() };
-        let (mut slots, now) = (Slots::default(), Instant::now());
+        let mut slots = Slots::default();
+        let now = Instant::now();
         let mut connect = |client: usize| {
             let slot = slots.admit(std::net::Ipv4Addr::from(client as u32).into(), &limits, now)?;
             slot.usage.set(Usage { is_established: true, is_busy: true, last: now });

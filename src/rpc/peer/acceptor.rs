@@ -160,7 +160,8 @@ impl Acceptor {
         id: ConnectionId,
         connection: &Rc<PeerConnection>,
     ) -> Result<Option<Hello>, Broken> {
-        let (acceptor, connection) = (Rc::clone(self), Rc::clone(connection));
+        let acceptor = Rc::clone(self);
+        let connection = Rc::clone(connection);
         let handshake = async move { acceptor.shake_hands(id, &connection).await };
         runtime::spawn_at(Priority::Handshakes, handshake).await
     }

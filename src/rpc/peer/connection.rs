@@ -141,7 +141,8 @@ impl PeerConnection {
         &self,
         report: impl Fn(Duration),
     ) -> Result<Bytes, Broken> {
-        let (mut began, mut reported) = (None, Duration::ZERO);
+        let mut began = None;
+        let mut reported = Duration::ZERO;
         loop {
             let frame = self.inbox.borrow_mut().next_frame()?;
             if let Some(body) = frame {

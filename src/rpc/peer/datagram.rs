@@ -158,7 +158,8 @@ impl PacketQueue {
 async fn receive(local: &LocalNode, socket: &UdpSocket) {
     // The extra byte detects packets over the limit, which the kernel would truncate silently.
     let mut buffer = [0; MAX_DATAGRAM_BYTES + 1];
-    let (mut failures, mut refusals) = (FailureLog::default(), FailureLog::default());
+    let mut failures = FailureLog::default();
+    let mut refusals = FailureLog::default();
     loop {
         match socket.recv_from(&mut buffer).await {
             Ok((length, from)) => match opened(local, &buffer[..length]) {

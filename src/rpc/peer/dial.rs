@@ -61,7 +61,8 @@ async fn call_at(
     host: Option<&str>,
     hello: &Hello,
 ) -> Result<Rc<PeerConnection>, Broken> {
-    let (tls, timeout) = (local.tls.as_deref().map(|tls| (tls, host)), local.timeout.get());
+    let tls = local.tls.as_deref().map(|tls| (tls, host));
+    let timeout = local.timeout.get();
     match connect(addr, hello, timeout, tls).await {
         Err(
             cause

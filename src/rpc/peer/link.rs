@@ -118,7 +118,8 @@ impl Link {
                         _ if broken.is_refused_dial() => events.dial_refused(self.peer),
                         _ => events.dial_failed(self.peer),
                     }
-                    let (peer, cause) = (self.peer, broken.to_string());
+                    let peer = self.peer;
+                    let cause = broken.to_string();
                     if failures.is_news(&cause, Instant::now()) {
                         tracing::warn!(%peer, addr = %target, %cause, "cannot reach a peer; retrying");
                     }

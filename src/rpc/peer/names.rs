@@ -52,7 +52,8 @@ impl Names {
             return Ok(vec![addr]);
         }
         let name = self.name(target);
-        let (ended, is_known) = (name.look_up(target), !name.addrs.borrow().is_empty());
+        let ended = name.look_up(target);
+        let is_known = !name.addrs.borrow().is_empty();
         match is_known {
             true => drop(within(LOOKUP_TIMEOUT, ended.cancelled()).await),
             false => ended.cancelled().await,
@@ -101,7 +102,9 @@ impl Name {
         if let Some(running) = &*self.lookup.borrow() {
             return running.clone();
         }
-        let (ended, name, target) = (CancellationToken::new(), Rc::clone(self), target.to_owned());
+        let ended = CancellationToken::new();
+        let name = Rc::clone(self);
+        let target = target.to_owned();
         self.lookup.replace(Some(ended.clone()));
         self.looked_up_at.set(Some(Instant::now()));
         runtime::spawn(async move {

@@ -254,7 +254,8 @@ mod tests {
 
     #[test]
     fn a_large_record_is_not_copied() {
-        let (outbox, entries) = (opened(), [entry(100), entry(SHARED_BYTES), entry(1 << 20)]);
+        let outbox = opened();
+        let entries = [entry(100), entry(SHARED_BYTES), entry(1 << 20)];
         let counted = allocation_counter::measure(|| _ = push_append(&outbox, &entries));
         assert!(counted.bytes_total < 1 << 10, "{counted:?}");
 
@@ -265,7 +266,8 @@ mod tests {
 
     #[test]
     fn shared_records_count_against_the_limit_and_make_the_link_busy() {
-        let (outbox, entries) = (opened(), [entry(MAX_LINK_BUFFER_BYTES / 32)]);
+        let outbox = opened();
+        let entries = [entry(MAX_LINK_BUFFER_BYTES / 32)];
         assert!(!outbox.is_busy());
         assert!((0..32).all(|_| push_append(&outbox, &entries) == Pushed::Queued));
         assert!(outbox.is_busy());
@@ -276,32 +278,34 @@ mod tests {
     }
 
     proptest! {
-        #[test]
-        fn appends_leave_as_their_copied_frames_wherever_writes_end(
-            steps in vec((vec(prop_oneof![50..200usize, 4_000..4_200usize, 50..40_000usize], 0..5), 0..60_000usize), 1..12),
-        ) {
-            let (outbox, mut expected, mut written) = (opened(), Vec::new(), Vec::new());
-            let mut write = |max_bytes: usize| {
-                let mut buffers = outbox.buffers.borrow_mut();
-                let has_bytes = buffers.refill();
-                let offered = buffers.next_slices().iter().map(|it| &**it).collect::<Vec<_>>().concat();
-                let count = offered.len().min(max_bytes);
-                written.extend_from_slice(&offered[..count]);
-                buffers.advance(count);
-                has_bytes
-            };
-            for (sizes, max_bytes) in steps {
-                let entries = Vec::from_iter(sizes.into_iter().map(entry));
-                push_append(&outbox, &entries);
-                expected.extend_from_slice(&copied_frame(&entries));
-                write(max_bytes);
-            }
-            while write(usize::MAX) {}
+            #[test]
+            fn appends_leave_as_their_copied_frames_wherever_writes_end(
+                steps in vec((vec(prop_oneof![50..200usize, 4_000..4_200usize, 50..40_000usize], 0..5), 0..60_000usize), 1..12),
+            ) {
+                let outbox = opened();
+    let mut expected = Vec::new();
+    let mut written = Vec::new();
+                let mut write = |max_bytes: usize| {
+                    let mut buffers = outbox.buffers.borrow_mut();
+                    let has_bytes = buffers.refill();
+                    let offered = buffers.next_slices().iter().map(|it| &**it).collect::<Vec<_>>().concat();
+                    let count = offered.len().min(max_bytes);
+                    written.extend_from_slice(&offered[..count]);
+                    buffers.advance(count);
+                    has_bytes
+                };
+                for (sizes, max_bytes) in steps {
+                    let entries = Vec::from_iter(sizes.into_iter().map(entry));
+                    push_append(&outbox, &entries);
+                    expected.extend_from_slice(&copied_frame(&entries));
+                    write(max_bytes);
+                }
+                while write(usize::MAX) {}
 
-            prop_assert!(written == expected);
-            prop_assert_eq!(outbox.buffers.borrow().len(), 0);
+                prop_assert!(written == expected);
+                prop_assert_eq!(outbox.buffers.borrow().len(), 0);
+            }
         }
-    }
 
     #[test]
     fn messages_are_dropped_while_the_link_is_down() {

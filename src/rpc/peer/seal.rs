@@ -90,7 +90,8 @@ pub(super) fn open(
         let Ok(opened) = key.open_in_place(nonce, Aad::empty(), &mut bytes) else { continue };
         let (series, rest) = opened.split_first_chunk().ok_or(OpenError::Key)?;
         let (timestamp, packet) = rest.split_first_chunk().ok_or(OpenError::Key)?;
-        let (series, timestamp) = (u64::from_le_bytes(*series), u64::from_le_bytes(*timestamp));
+        let series = u64::from_le_bytes(*series);
+        let timestamp = u64::from_le_bytes(*timestamp);
         timestamps.check(series, timestamp, now_us())?;
         return Ok(packet.to_vec());
     }
@@ -156,7 +157,9 @@ mod tests {
 
     #[test]
     fn a_packet_opens_once_and_only_unchanged() {
-        let (ring, sender, receiver) = (ring(&[1]), Timestamps::default(), Timestamps::default());
+        let ring = ring(&[1]);
+        let sender = Timestamps::default();
+        let receiver = Timestamps::default();
         let sealed = seal(&ring, &sender, b"ping");
         assert_eq!(sealed.len(), 4 + OVERHEAD_BYTES);
         assert!(!sealed.windows(4).any(|part| part == b"ping"));
@@ -197,7 +200,8 @@ mod tests {
         // The seconds by which the clocks of sender and receiver are ahead before the correction.
         for ahead in [(1, 1), (10, 10), (299, 299), (301, 301), (3600, 3600), (290, 0), (400, 200)]
         {
-            let (sender, receiver) = (Timestamps::default(), Timestamps::default());
+            let sender = Timestamps::default();
+            let receiver = Timestamps::default();
             let mut recorded = Vec::new();
             for second in 0..20 {
                 let ahead = if second < 10 { ahead } else { (0, 0) };

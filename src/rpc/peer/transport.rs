@@ -125,7 +125,8 @@ impl PeerTransport {
 
         let mut receiving = Vec::new();
         for (listener, scheme) in listeners {
-            let (acceptor, first) = (Rc::clone(&acceptor), listener.addr().as_ip());
+            let acceptor = Rc::clone(&acceptor);
+            let first = listener.addr().as_ip();
             let accept = move |listener| Rc::clone(&acceptor).run(listener, scheme);
             receiving.push(spawn_later(accept(listener)));
 
@@ -138,7 +139,8 @@ impl PeerTransport {
             spawn_later(async move { sockets.receive_all(&local).await })
         }));
         let sending = sockets.clone().map(|sockets| {
-            let (local, packets) = (Rc::clone(&local), Rc::clone(&packets));
+            let local = Rc::clone(&local);
+            let packets = Rc::clone(&packets);
             spawn_later(async move { packets.send_to(&local, &sockets).await })
         });
         Ok(PeerTransport {
@@ -227,7 +229,8 @@ impl PeerTransport {
         if let Some(addrs) = self.local.names.known(&to) {
             return self.packets.push(addrs, bytes);
         }
-        let (local, packets) = (Rc::clone(&self.local), Rc::clone(&self.packets));
+        let local = Rc::clone(&self.local);
+        let packets = Rc::clone(&self.packets);
         spawn_later(async move {
             // Links and push-pulls report a name that does not resolve.
             if let Ok(addrs) = local.names.resolve(&to).await {
@@ -239,7 +242,8 @@ impl PeerTransport {
 
     /// Starts a push-pull with the server at `to`. `push_pull_reply` always reports the result.
     pub fn push_pull(&self, to: String, body: Bytes) {
-        let (local, under_way) = (Rc::clone(&self.local), Rc::clone(&self.outgoing_push_pulls));
+        let local = Rc::clone(&self.local);
+        let under_way = Rc::clone(&self.outgoing_push_pulls);
         let failures = Rc::clone(&self.push_pull_failures);
         let full = under_way.get() >= MAX_OUTGOING_PUSH_PULLS;
         under_way.update(|count| count + 1);

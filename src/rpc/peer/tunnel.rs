@@ -79,7 +79,8 @@ impl Tunnels {
         let (frames, filled) = Default::default();
         let tunnel = Rc::new(Tunnel { frames, filled, last_packet: Cell::new(Instant::now()) });
         self.open.borrow_mut().insert(to.clone(), Rc::clone(&tunnel));
-        let (tunnels, served) = (Rc::clone(self), Rc::clone(&tunnel));
+        let tunnels = Rc::clone(self);
+        let served = Rc::clone(&tunnel);
         spawn_later(async move {
             // Links and push-pulls to this address report the same causes as warnings.
             if let Err(cause) = tunnels.run(&to, &served).await {

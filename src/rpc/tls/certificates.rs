@@ -179,7 +179,8 @@ mod tests {
         let read = |pair: [PathBuf; 2]| pair.map(|file| fs::read_to_string(file).unwrap());
         let start = |own, preferred| {
             let [cert, key] = files(own).map(|path| NamedFile { path, ..NamedFile::default() });
-            let (self_signed_years, preferred_pair) = (Some(1), Some(files(preferred)));
+            let self_signed_years = Some(1);
+            let preferred_pair = Some(files(preferred));
             let tls =
                 TlsConfig { cert, key, self_signed_years, preferred_pair, ..TlsConfig::default() };
             let used = self_sign(&tls).unwrap();

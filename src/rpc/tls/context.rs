@@ -75,12 +75,14 @@ impl Tls {
     /// Returns why no peer would accept this server, which they dial at `host`. A certificate of an
     /// unknown CA passes: the peers may trust other CAs than this server does.
     pub fn refusal_by_peers(&self, host: Option<&str>) -> Option<String> {
-        let (config, current) = (&self.config, self.current());
+        let config = &self.config;
+        let current = self.current();
         match current.verify_own(config) {
             Ok(()) | Err((_, Error::InvalidCertificate(CertificateError::UnknownIssuer))) => {}
             Err(refusal) => return Some(refused_by_peers(config, refusal)),
         }
-        let (own, host) = (Certificate::parse(&current.chain[0]).ok()?, host?);
+        let own = Certificate::parse(&current.chain[0]).ok()?;
+        let host = host?;
         // A name may resolve to an address, and the other way round.
         let may_resolve = own.dns_names().next().is_some()
             || own.has_addresses() && host.parse::<IpAddr>().is_err();
@@ -261,7 +263,8 @@ impl Material {
                  the certificate, or set tls-peer-name"
             )));
         }
-        let (accept, dial) = (Arc::new(accept), Arc::new(dial));
+        let accept = Arc::new(accept);
+        let dial = Arc::new(dial);
         let key_ring = key_ring.map(Arc::new);
         let lifetimes = Lifetimes::of([&chain, &dial_chain], &verifier);
         let material =

@@ -126,7 +126,8 @@ impl CaFolder<'_> {
 
     /// Returns the CA's key, and the trusted certificates, beginning with that of the key.
     fn read(&self) -> Result<(KeyPair, Vec<CertificateDer<'static>>), String> {
-        let (key_path, path) = (self.0.join(CA_KEY), self.0.join(CA_CERT));
+        let key_path = self.0.join(CA_KEY);
+        let path = self.0.join(CA_CERT);
         check_paired(self.0, [CA_KEY, CA_CERT])?;
         if let Ok(false) = key_path.try_exists() {
             return Err(about(&key_path)(
@@ -257,7 +258,8 @@ mod tests {
     #[test]
     fn a_key_in_the_form_of_openssl_ecparam_signs() {
         let dir = tempfile::tempdir().unwrap();
-        let (ca, path) = (CaFolder(dir.path()), dir.path().join(CA_KEY));
+        let ca = CaFolder(dir.path());
+        let path = dir.path().join(CA_KEY);
         ca.create(1).unwrap();
 
         let pkcs8 = read_key(&path).unwrap().serialize_der();

@@ -14,7 +14,8 @@ use super::x509::{Certificate, text_of};
 
 /// Checks the fields of a certificate. The error has the problem and the remedy.
 pub(super) fn check(certificate: &Certificate<'_>) -> Result<(), String> {
-    let (fields, mut seen) = (&certificate.fields, BTreeSet::new());
+    let fields = &certificate.fields;
+    let mut seen = BTreeSet::new();
     let mut attributes =
         fields.subject().iter_attributes().chain(fields.issuer().iter_attributes());
     let mut is_invalid =

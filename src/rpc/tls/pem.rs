@@ -259,7 +259,8 @@ mod tests {
         let standard = standard.as_ref();
         assert_matches!(read(standard), Ok(_));
 
-        let (private, public) = (&standard[2..48], &standard[51..]);
+        let private = &standard[2..48];
+        let public = &standard[51..];
         let of_ring = [b"\x30\x53", private, b"\xa1\x23\x03\x21\x00", public].concat();
         assert_matches!(read(&of_ring), Err(error) if error.contains("ring 0.16; convert it"));
 

@@ -60,7 +60,8 @@ pub(super) fn check_path(
 ) -> Result<(), Flaw> {
     for (depth, certificate) in path.iter().enumerate() {
         check_format(certificate)?;
-        let (below, above) = (&path[..depth], &path[depth + 1..]);
+        let below = &path[..depth];
+        let above = &path[depth + 1..];
         check_use(certificate, usage, now)
             .and_then(|()| check_issuer(certificate, below))
             .and_then(|()| check_constrained(certificate, above))
@@ -84,7 +85,8 @@ pub(super) fn check_key(certificate: &Certificate<'_>) -> Result<(), Flaw> {
 }
 
 fn check_use(certificate: &Certificate<'_>, usage: KeyUsage, now: UnixTime) -> Result<(), String> {
-    let (valid, now) = (certificate.fields.validity(), now.as_secs().cast_signed());
+    let valid = certificate.fields.validity();
+    let now = now.as_secs().cast_signed();
     let is_unknown = |it: &&X509Extension<'_>| it.critical && !format::is_understood(it);
     let problem = if now < valid.not_before.timestamp() {
         format!("is not valid yet, only from {}; correct the clock, or wait", valid.not_before)
@@ -144,7 +146,9 @@ fn check_constrained(
 /// Checks the policies of a path without its trusted certificate. If one is required, all must name
 /// the same: this refuses some paths that the algorithm of RFC 5280, section 6.1, accepts.
 fn check_policies(path: &[Certificate<'_>]) -> Result<(), Flaw> {
-    let (mut requiring, mut has_mappings, mut inhibits_any) = (None, false, false);
+    let mut requiring = None;
+    let mut has_mappings = false;
+    let mut inhibits_any = false;
     for (depth, certificate) in path.iter().enumerate() {
         for extension in certificate.extensions().map(X509Extension::parsed_extension) {
             match extension {

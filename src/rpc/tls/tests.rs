@@ -47,7 +47,8 @@ fn draft(name: &str, is_ca: bool, edit: Edit) -> CertificateParams {
     let mut params = CertificateParams::new([format!("{name}.example")]).unwrap();
     params.distinguished_name.push(DnType::CommonName, name);
     params.is_ca = if is_ca { IsCa::Ca(BasicConstraints::Unconstrained) } else { IsCa::NoCa };
-    (params.not_before, params.not_after) = (date_time_ymd(2020, 1, 1), date_time_ymd(2030, 1, 1));
+    params.not_before = date_time_ymd(2020, 1, 1);
+    params.not_after = date_time_ymd(2030, 1, 1);
     edit(&mut params);
     params
 }
@@ -189,7 +190,8 @@ fn a_ca_ends_while_it_is_in_use_unless_it_is_renewed() {
         [EXPIRED, SOUND].map(|it| draft("ca", true, it).self_signed(&key).unwrap());
     let issuer = Issuer::new(draft("ca", true, SOUND), key);
     let leaf = draft("a", false, SOUND).signed_by(&KeyPair::generate().unwrap(), &issuer).unwrap();
-    let (alone, shown) = (verifier(&[&old]), [leaf]);
+    let alone = verifier(&[&old]);
+    let shown = [leaf];
     assert_eq!(verdict(&alone, &shown, KeyUsage::Client, 2023), "");
     assert!(verdict(&alone, &shown, KeyUsage::Client, 2025).contains("\"CN=ca\" expired"));
     for both in [[&old, &renewed], [&renewed, &old]] {

@@ -138,7 +138,8 @@ impl Verifier {
             }
         }
         let first = Certificate::parse(first)?;
-        let (names, hosts) = (&self.allowed_common_names, &self.allowed_hosts);
+        let names = &self.allowed_common_names;
+        let hosts = &self.allowed_hosts;
         if !names.is_empty() && !first.common_name().is_some_and(|name| names.contains(&name)) {
             return Err(Error::General("the common name of the certificate is not allowed".into()));
         }
@@ -178,7 +179,8 @@ fn convert(error: webpki::Error) -> Error {
 
 impl TrustStore {
     fn parse(file: &[u8]) -> Result<TrustStore, String> {
-        let (certificates, mut anchors) = (pem::certificates(file)?, RootCertStore::empty());
+        let certificates = pem::certificates(file)?;
+        let mut anchors = RootCertStore::empty();
         for authority in &certificates {
             anchors.add(authority.clone()).map_err(|error| pem::explain(&error))?;
         }
@@ -194,7 +196,8 @@ impl TrustStore {
         now: UnixTime,
         algorithms: WebPkiSupportedAlgorithms,
     ) -> Result<(), Error> {
-        let (anchors, refusal) = (&self.anchors.roots, Cell::new(None));
+        let anchors = &self.anchors.roots;
+        let refusal = Cell::new(None);
         let check = |path: &VerifiedPath<'_>| -> Result<(), Error> {
             // A renewed CA has the name and the key of the old one, so their anchors are equal.
             let index = anchors.iter().position(|it| std::ptr::eq(it, path.anchor()));
@@ -319,8 +322,8 @@ mod tests {
         let mut params = CertificateParams::new(["kv".to_owned()]).unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.extended_key_usages = usages.to_vec();
-        (params.not_before, params.not_after) =
-            (date_time_ymd(2020, 1, 1), date_time_ymd(2030, 1, 1));
+        params.not_before = date_time_ymd(2020, 1, 1);
+        params.not_after = date_time_ymd(2030, 1, 1);
         params.self_signed(&KeyPair::generate().unwrap()).unwrap()
     }
 

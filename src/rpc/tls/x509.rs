@@ -47,7 +47,8 @@ impl<'a> Certificate<'a> {
     /// Returns the time in which it is valid, in Unix seconds.
     pub(super) fn lifetime(&self) -> Range<u64> {
         let unix = |time: ASN1Time| u64::try_from(time.timestamp()).unwrap_or(0);
-        let (start, end) = (self.fields.validity().not_before, self.fields.validity().not_after);
+        let start = self.fields.validity().not_before;
+        let end = self.fields.validity().not_after;
         unix(start)..unix(end).max(unix(start))
     }
 

@@ -24,7 +24,8 @@ pub fn restore(
     target: &Target,
     progress: impl Progress,
 ) -> Result<Identity, ServeError> {
-    let (dir, mut files) = (&std::path::absolute(&settings.data_dir)?, StdFiles::new(settings));
+    let dir = &std::path::absolute(&settings.data_dir)?;
+    let mut files = StdFiles::new(settings);
     let backup = source::select(backup, target, progress)?;
     let new_dirs: Vec<_> = dir.ancestors().take_while(|dir| !dir.exists()).collect();
     // The path of the guard includes the data directory and its parents.
@@ -32,7 +33,8 @@ pub fn restore(
     let missing: Vec<_> = guard.ancestors().take_while(|path| !path.exists()).collect();
     let owner = dir.ancestors().find_map(|dir| dir.metadata().ok());
     let home = find_home(&files, Home::Top).map_err(cannot_open)?;
-    let (path, before) = (files.path(home.dir()), files.list(home.dir()).unwrap_or_default());
+    let path = files.path(home.dir());
+    let before = files.list(home.dir()).unwrap_or_default();
     let _lock = data_dir::lock(&settings.data_dir, &path)?;
     let restored =
         startup::restore(&mut files, &settings.effective().intent(), backup, random_u64());

@@ -21,7 +21,8 @@ use crate::types::{ClusterId, Entry, Index, Term};
 /// # Errors
 /// When a server runs in the data directory, or its data is damaged.
 pub fn copy_stopped(dir: &Path, out: &mut impl Write) -> Result<Option<(Index, Term)>, ServeError> {
-    let (_lock, disk) = (data_dir::lock_to_read(dir)?, StdDisk::new(&data_dir::home_of(dir)));
+    let _lock = data_dir::lock_to_read(dir)?;
+    let disk = StdDisk::new(&data_dir::home_of(dir));
     let found = Storage::open(&disk, SEGMENT_BYTES)?;
     let found = found.ok_or_else(|| match data_dir::was_member(dir) {
         true => {
@@ -45,7 +46,8 @@ pub fn salvage(
     out: &mut impl Write,
     mut report: impl FnMut(&Finding),
 ) -> Result<(), ServeError> {
-    let (_lock, disk) = (data_dir::lock_to_read(dir)?, StdDisk::new(&data_dir::home_of(dir)));
+    let _lock = data_dir::lock_to_read(dir)?;
+    let disk = StdDisk::new(&data_dir::home_of(dir));
     let found = storage::salvage(&disk, skips_damage)?;
     found.findings.iter().for_each(&mut report);
     if found.last() == Index(0) {

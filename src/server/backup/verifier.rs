@@ -108,10 +108,12 @@ mod tests {
     #[test]
     fn a_backup_of_either_kind_is_passed_on_and_verified() {
         for (kind, name) in [(Kind::Etcd, "etcd"), (Kind::Mokv, "0000000000000007")] {
-            let (mut store, mut bytes) = (Store::new(0, false, 1), Vec::new());
+            let mut store = Store::new(0, false, 1);
+            let mut bytes = Vec::new();
             save(&mut store, ClusterId(7), SnapshotMeta::default(), kind, &mut bytes).unwrap();
             for cut_bytes in [0, 1, 32, bytes.len()] {
-                let (sent, mut out) = (&bytes[..bytes.len() - cut_bytes], Vec::new());
+                let sent = &bytes[..bytes.len() - cut_bytes];
+                let mut out = Vec::new();
                 let mut verifier = Verifier::new(&mut out);
                 sent.chunks(1000).try_for_each(|it| verifier.write_all(it)).expect("it is written");
                 let cluster = verifier.finish(&|_, _, _| {}).ok().map(|(it, _)| it.cluster);

@@ -23,7 +23,8 @@ const MAX_CHECKED_BYTES: u64 = 128 << 20;
 
 /// Describes the files of etcd in `dir`, if it has any. `wal_dir` is etcd's `--wal-dir`.
 pub(super) fn inspect(dir: &Path, wal_dir: Option<&Path>) -> io::Result<Option<EtcdFiles>> {
-    let (database, logs) = (dir.join(DATABASE), logs(&dir.join(LOG)));
+    let database = dir.join(DATABASE);
+    let logs = logs(&dir.join(LOG));
     if !database.exists() && logs.is_empty() {
         return Ok(None);
     }
@@ -31,8 +32,8 @@ pub(super) fn inspect(dir: &Path, wal_dir: Option<&Path>) -> io::Result<Option<E
     // Each start of etcd appends to its last log.
     let outer = wal_dir.filter(|_| logs.is_empty()).and_then(|dir| self::logs(dir).pop());
     let log = logs.last().or(outer.as_ref()).map(|log| checksum(log)).transpose()?.unwrap_or(0);
-    let (is_restored, fingerprint) =
-        (database.exists() && restored_for(dir, wal_dir).is_some(), data << 32 | log);
+    let is_restored = database.exists() && restored_for(dir, wal_dir).is_some();
+    let fingerprint = data << 32 | log;
     // etcd creates an empty database before it meets the guard, or a cluster that refuses an emptied member.
     let is_created = database.metadata().is_ok_and(|it| it.len() > 0) || dir.join(GUARD).exists();
     let is_empty = fingerprint == 0 && !is_restored && is_created;
@@ -110,13 +111,15 @@ pub(super) fn member(dir: &Path, wal_dir: Option<&Path>) -> io::Result<Option<Et
         Err(Error::Io(error)) => return Err(failed("read", &database)(error)),
         Err(_) => return Ok(None),
     };
-    let (paths, applied) = (own_logs(dir, wal_dir), cluster.consistent_index);
+    let paths = own_logs(dir, wal_dir);
+    let applied = cluster.consistent_index;
     let first = paths
         .iter()
         .rposition(|path| first_index(path).is_some_and(|it| it <= applied.saturating_add(1)));
     let first = first.filter(|_| cluster.is_frozen() && database.ends_with(DATABASE));
     // Each file begins with the id.
-    let (mut log, max_bytes) = (EtcdLog::after(applied), first.map_or(MAX_LOG_BYTES, |_| u64::MAX));
+    let mut log = EtcdLog::after(applied);
+    let max_bytes = first.map_or(MAX_LOG_BYTES, |_| u64::MAX);
     for path in &paths[first.unwrap_or(paths.len().saturating_sub(1))..] {
         let file = File::open(path).map(|file| BufReader::new(file).take(max_bytes));
         file.and_then(|file| log.read(file)).map_err(failed("read", path))?;
@@ -186,7 +189,8 @@ mod tests {
 
     #[test]
     fn a_database_without_a_log_counts_only_if_it_has_keys() {
-        let (dir, mut store) = (tempfile::tempdir().unwrap(), Store::new(0, false, 1));
+        let dir = tempfile::tempdir().unwrap();
+        let mut store = Store::new(0, false, 1);
         std::fs::create_dir_all(dir.path().join("member/snap")).unwrap();
         let put = Command::Set { key: "k".into(), value: "v".into() };
         let counts = [Command::Upgrade(Format::LATEST), put].map(|command| {

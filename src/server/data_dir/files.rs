@@ -175,7 +175,8 @@ fn execute_in(dir: &Path, op: &DiskOp) -> io::Result<()> {
     };
     match op {
         DiskOp::Create { file, len_bytes } => {
-            let (mut file, zeros) = (private::create_file(&path(file))?, vec![0; 1 << 20]);
+            let mut file = private::create_file(&path(file))?;
+            let zeros = vec![0; 1 << 20];
             let piece = |at: u64| &zeros[..zeros.len().min((len_bytes - at) as usize)];
             (0..*len_bytes).step_by(zeros.len()).try_for_each(|at| file.write_all(piece(at)))
         }

@@ -69,7 +69,8 @@ pub fn is_from_etcd(settings: &Settings) -> bool {
 /// # Errors
 /// When `dir` has no member, a server uses it, or it cannot be written.
 pub fn resume(dir: &Path) -> Result<bool, ServeError> {
-    let (mut files, _lock) = (StdFiles::at(dir), lock_to_read(dir)?);
+    let mut files = StdFiles::at(dir);
+    let _lock = lock_to_read(dir)?;
     let state = Directory::read(&files, Home::Top).map_err(cannot_open)?;
     if !state.has_data {
         return Err("this is not the data directory of a member".into());

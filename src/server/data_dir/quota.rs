@@ -26,7 +26,8 @@ impl QuotaRecord {
         files: &StdFiles,
         home: Home,
     ) {
-        let (payload_bytes, quota_bytes) = (replica.store().payload_bytes(), replica.quota_bytes());
+        let payload_bytes = replica.store().payload_bytes();
+        let quota_bytes = replica.quota_bytes();
         let state = replica.quota_state();
         if self.state.replace(state) == state {
             return;

@@ -77,7 +77,8 @@ pub(in crate::server) fn select(
     target: &Target,
     progress: impl Progress,
 ) -> Result<Backup, ServeError> {
-    let (origin, bytes) = (backup.origin(target), backup.summary.bytes);
+    let origin = backup.origin(target);
+    let bytes = backup.summary.bytes;
     let parts = Box::new(backup.restore(target, progress)?.1.map(|part| Ok(part?)));
     Ok(Backup { parts, origin, bytes, listed: 0, others: Vec::new(), etcd_id: 0 })
 }

@@ -100,7 +100,8 @@ impl Starting {
         settings: &Settings,
         shared: &Shared,
     ) -> Result<Option<Launch>, NotStarted> {
-        let (mut found, mut unresolved) = (Seeds::pending(), BTreeSet::new());
+        let mut found = Seeds::pending();
+        let mut unresolved = BTreeSet::new();
         while !shared.has_reached(Phase::Draining) {
             // A liveness probe must not end the wait.
             shared.note_running();

@@ -85,7 +85,8 @@ impl DataDir {
     pub(crate) async fn inspect(&self) -> io::Result<DiskUse> {
         let expected = |file: &FileName| (*file, self.path(*file), self.id(*file));
         let files: Vec<_> = self.needed.borrow().iter().map(expected).collect();
-        let (dir, known_bytes) = (self.dir.clone(), self.data_bytes.replace(Some(0)));
+        let dir = self.dir.clone();
+        let known_bytes = self.data_bytes.replace(Some(0));
         let look = move || {
             let data_bytes = known_bytes.unwrap_or_else(|| data_bytes(&dir));
             let [free_bytes, disk_bytes] = space_bytes(&dir).unwrap_or_default();

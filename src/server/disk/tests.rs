@@ -203,7 +203,8 @@ fn a_start_waits_for_each_file_that_is_open_for_writes_and_keeps_its_time() {
     let temporary = FileName::SnapshotTemp(SnapshotSource::Local, Index(1));
     for file in [FileName::Identity, FileName::LogEnd, FileName::Spare(1), temporary] {
         let dir = tempfile::tempdir().unwrap();
-        let (path, next) = (dir.path().join(file.to_string()), StdDisk::new(dir.path()));
+        let path = dir.path().join(file.to_string());
+        let next = StdDisk::new(dir.path());
         on_executor(async || {
             let disk = DataDir::open(dir.path()).unwrap();
             run(&disk, vec![DiskOp::Create { file, len_bytes: 4096 }, DiskOp::Sync { file }]).await;

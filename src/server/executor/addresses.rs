@@ -40,7 +40,8 @@ pub(super) fn trust_members(driver: &Driver, tls: &Tls, seeds: &[String]) {
 
 /// Starts a server again once its stored address leads to it, if the advertised one does not.
 pub(super) async fn follow_move(driver: Rc<Driver>, settings: PeerSettings, current: Advertised) {
-    let (node, mut judged) = (driver.replica().storage().identity().node, None);
+    let node = driver.replica().storage().identity().node;
+    let mut judged = None;
     while !current.leads_here() {
         let listing = Listing::of(driver.replica().raft().configuration(), node);
         // Meanwhile the entry becomes durable, and `member update` gets its response.

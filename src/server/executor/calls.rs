@@ -35,7 +35,8 @@ impl Driver {
     pub(super) async fn work(self: Rc<Self>) {
         loop {
             self.has_work.wait().await;
-            let (began, now_ms) = (Instant::now(), self.now_ms());
+            let began = Instant::now();
+            let now_ms = self.now_ms();
             let has_more = {
                 let mut service = self.service.borrow_mut();
                 while service.has_work() && began.elapsed() < WORK_SLICE {

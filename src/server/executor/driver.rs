@@ -93,10 +93,11 @@ impl Driver {
         mesh: &Rc<Mesh>,
     ) -> Result<Rc<Driver>, ServeError> {
         let disk = DataDir::open(&plan.files.path(plan.home.dir())).map_err(cannot_open)?;
-        let (addr, is_healing) =
-            (plan.config.gossip.identity.peer_addr.clone(), plan.config.start.is_healing);
+        let addr = plan.config.gossip.identity.peer_addr.clone();
+        let is_healing = plan.config.start.is_healing;
         let replica = Replica::new(plan.config, plan.storage, plan.recovered, 0);
-        let (limits, jwt) = (common.limits, common.port.jwt.clone());
+        let limits = common.limits;
+        let jwt = common.port.jwt.clone();
         let config = service::Config { limits, layout: mesh.layout(), jwt };
         let mut driver = Driver {
             quota: QuotaRecord::new(replica.quota_state()),
@@ -371,9 +372,11 @@ impl Driver {
     }
 
     fn delete_damaged_files(self: &Rc<Self>) {
-        let (driver, identity) = (Rc::clone(self), self.replica().storage().identity());
+        let driver = Rc::clone(self);
+        let identity = self.replica().storage().identity();
         runtime::spawn(async move {
-            let (files, home) = (driver.files.clone(), driver.home);
+            let files = driver.files.clone();
+            let home = driver.home;
             let quarantines = runtime::unblock(move || {
                 let names = startup::awaited_quarantines(&files, home, Some(identity));
                 names.map(|names| names.iter().map(|name| files.path(name)).collect())
@@ -431,7 +434,9 @@ impl Driver {
         if !self.warned_full_at.get().is_some_and(is_known) {
             self.warned_full_at.set(Some(Instant::now()));
 
-            let (files, home, error) = (self.files.clone(), self.home, error.to_string());
+            let files = self.files.clone();
+            let home = self.home;
+            let error = error.to_string();
             runtime::spawn(async move {
                 let copies = runtime::unblock(move || describe_quarantine(&files, home)).await;
                 tracing::warn!(%error, copies, "waiting for disk space; free some, or enlarge the volume");
@@ -469,7 +474,8 @@ impl Driver {
         let FileRead { file, offset, max_bytes, .. } = *read;
         let mut pieces = self.read_ahead.take();
         pieces.extend((pieces.len()..READS_AHEAD).map(|number| {
-            let (driver, offset) = (Rc::clone(self), offset + (number * max_bytes) as u64);
+            let driver = Rc::clone(self);
+            let offset = offset + (number * max_bytes) as u64;
             runtime::spawn(async move { driver.disk.read_once(file, offset, max_bytes).await })
         }));
         yield_now().await;

@@ -41,7 +41,8 @@ pub(super) fn run_all(
     plan: Plan,
     inherited: Vec<Detached>,
 ) -> Result<(), ServeError> {
-    let (executors, is_pinned) = (settings.executor_count(), settings.shards == Some(0));
+    let executors = settings.executor_count();
+    let is_pinned = settings.shards == Some(0);
     let mut plan = Some(plan);
     let mut clients =
         Clients::of_executors(Layout { executors }, common.limits.max_connections, inherited);
@@ -49,7 +50,8 @@ pub(super) fn run_all(
     for (executor, channels) in mesh::channels(executors).into_iter().enumerate() {
         let plan = plan.take_if(|_| executor == SERVICE_EXECUTOR);
         let clients = clients.remove(&executor);
-        let (common, ended) = (common.clone(), ended.clone());
+        let common = common.clone();
+        let ended = ended.clone();
         let main = async move || {
             if is_pinned && let Err(error) = machine::pin(executor, executors) {
                 tracing::warn!(executor, %error, "cannot pin an executor to its core");
@@ -84,9 +86,11 @@ async fn recover(
     common: &Common,
     mut plan: Plan,
 ) -> Result<Rc<Driver>, ServeError> {
-    let (peers, announcer) = (plan.peers.clone(), plan.announcer.take());
-    let (tls, seeds, (advertised, given)) =
-        (peers.tls.clone(), plan.seeds.clone(), plan.address.clone());
+    let peers = plan.peers.clone();
+    let announcer = plan.announcer.take();
+    let tls = peers.tls.clone();
+    let seeds = plan.seeds.clone();
+    let (advertised, given) = plan.address.clone();
     let wait_ms = plan.config.start.restored.as_ref().map_or(0, |copy| copy.load_ms());
     let extension = TimeoutExtension::begin(Duration::from_millis(wait_ms));
     let driver = Driver::open(plan, common, &mesh).await?;
@@ -116,7 +120,9 @@ async fn run_worker(
     let shard = ShardDriver::new(&mesh, common.limits, common.hash_seed);
     shard.connect(channels);
 
-    let (reporter, metrics, executor) = (Rc::clone(&shard), common.metrics.clone(), mesh.local);
+    let reporter = Rc::clone(&shard);
+    let metrics = common.metrics.clone();
+    let executor = mesh.local;
     let report = move || {
         metrics.measure_executor(executor);
         reporter.step(Shard::report);
@@ -156,7 +162,8 @@ async fn run_replica(driver: Rc<Driver>, clients: Option<Clients>) -> Result<(),
         publisher.common.metrics.observe(&publisher.service.borrow(), publisher.now_ms());
         publisher.peer_tally.publish(&publisher.common.metrics, &publisher.replica());
         if !publisher.common.shared.has_reached(Phase::Draining) {
-            let (replica, mut contact) = (publisher.replica(), publisher.contact.borrow_mut());
+            let replica = publisher.replica();
+            let mut contact = publisher.contact.borrow_mut();
             let is_majority = |test: &dyn Fn(_) -> bool| replica.raft().is_majority(test);
             let taken = replica.taken_addresses(publisher.now_ms());
             let finding =

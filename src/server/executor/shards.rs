@@ -27,7 +27,8 @@ impl ShardDriver {
 
     /// Starts the exchange of messages with the other executors.
     pub(super) fn connect(self: &Rc<Self>, channels: Channels) {
-        let (receiver, sender) = (Rc::clone(self), Rc::clone(self));
+        let receiver = Rc::clone(self);
+        let sender = Rc::clone(self);
         let receive = move |messages: Vec<Message>| {
             for message in messages {
                 receiver.step(|shard| shard.receive(message));

@@ -260,7 +260,8 @@ mod tests {
     }
 
     fn tolerated(voters: &[u64], outgoing: &[u64], silent: &[u64]) -> i64 {
-        let (voters, outgoing) = (ids(voters), ids(outgoing));
+        let voters = ids(voters);
+        let outgoing = ids(outgoing);
         let configuration = Configuration { voters, outgoing, ..Configuration::default() };
         failures_tolerated(&configuration, |id| !silent.contains(&id.0))
     }

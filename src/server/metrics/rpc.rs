@@ -114,7 +114,8 @@ impl RpcTally {
 impl Metrics {
     /// Returns the reads and writes of keys that all executors have published.
     pub(in crate::server) fn traffic(&self, at_ms: u64) -> Traffic {
-        let (reads, writes) = (self.calls_by_duration(&READS), self.calls_by_duration(&WRITES));
+        let reads = self.calls_by_duration(&READS);
+        let writes = self.calls_by_duration(&WRITES);
         let bucket = |(at, bound): (usize, &f64)| Bucket {
             max_us: (bound * 1e6).round() as u64,
             reads: reads[at],
@@ -129,7 +130,8 @@ impl Metrics {
         for method in methods {
             let metric =
                 self.mokv_rpc_request_duration_seconds.with_label_values(&[method]).metric();
-            let (histogram, mut faster) = (metric.get_histogram(), 0);
+            let histogram = metric.get_histogram();
+            let mut faster = 0;
             for (count, bucket) in counts.iter_mut().zip(histogram.get_bucket()) {
                 *count += bucket.cumulative_count() - faster;
                 faster = bucket.cumulative_count();
@@ -228,7 +230,8 @@ mod tests {
     #[test]
     fn the_counts_of_all_executors_are_summed() {
         let metrics = Arc::new(Metrics::new(&std::env::temp_dir(), false));
-        let (one, two) = (RpcTally::new(&metrics), RpcTally::new(&metrics));
+        let one = RpcTally::new(&metrics);
+        let two = RpcTally::new(&metrics);
         for tally in [&one, &two, &two] {
             tally.call_began(Method::Set);
             tally.call_ended(Method::Set, CallEnd::Succeeded, Duration::from_millis(2));

@@ -36,9 +36,11 @@ pub(super) fn check(data_dir: &Path, io: Io) -> Check {
 /// Returns the duration of a durable write.
 async fn exercise(dir: &Path) -> io::Result<Duration> {
     let disk = DataDir::open(dir)?;
-    let (spare, file) = (FileName::Spare(0), FileName::HardState);
+    let spare = FileName::Spare(0);
+    let file = FileName::HardState;
     let block: Bytes = (0..BLOCK_BYTES).map(|at| (at % 251) as u8).collect();
-    let (offset, parts) = (BLOCK_BYTES as u64, vec![block.clone()]);
+    let offset = BLOCK_BYTES as u64;
+    let parts = vec![block.clone()];
     let write = BlockWrite { file, offset, parts, padded_bytes: BLOCK_BYTES, kept_bytes: 0 };
     let write = DiskOp::WriteDurable(write);
     disk.execute(&DiskOp::Create { file: spare, len_bytes: 2 * offset }).await?;

@@ -21,7 +21,8 @@ struct Needs {
 
 /// Reads the whole database as an import does.
 pub(super) fn check(settings: &Settings, intent: &Intent) -> Vec<Check> {
-    let (files, limit) = (StdFiles::new(settings), memory_limit_bytes(settings.max_memory_bytes));
+    let files = StdFiles::new(settings);
+    let limit = memory_limit_bytes(settings.max_memory_bytes);
     let scan = || scan(&files, intent, limit);
     match (1..ATTEMPTS).fold(scan(), |result, _| result.or_else(|_| scan())) {
         Ok(needs) => judge(&needs, files.free_bytes(), limit).into(),
@@ -40,7 +41,8 @@ pub(super) fn check(settings: &Settings, intent: &Intent) -> Vec<Check> {
 }
 
 fn scan(files: &StdFiles, intent: &Intent, limit: usize) -> Result<Needs, Error> {
-    let (file, quiet) = (File::open(files.path(DATABASE))?, |_, _, _| {});
+    let file = File::open(files.path(DATABASE))?;
+    let quiet = |_, _, _| {};
     let listed = StoredCluster::read(&file)?.voters();
     let backup = Backup::open(file, true, memory_limit_bytes(0), &quiet)?;
     let memory_bytes = backup.min_memory_bytes();

@@ -61,7 +61,8 @@ fn check_own_host(host: &str, own: &OwnHost) -> Check {
 
 /// Reports the chosen address, unless the settings give it and nothing contradicts them.
 pub(super) fn check_advertised(settings: &Settings, decision: &Decision) -> Option<Check> {
-    let (Advertised { addr, presence, .. }, given) = (&decision.advertised, &settings.bind_addr);
+    let Advertised { addr, presence, .. } = &decision.advertised;
+    let given = &settings.bind_addr;
     let host = host_and_port(addr).map_or(&**addr, |(host, _)| host);
     let is_unlisted = |urls: &[String]| {
         !urls.is_empty() && addresses(urls).all(|it| !it.eq_ignore_ascii_case(addr))

@@ -41,7 +41,8 @@ pub struct Rejoined {
 /// # Errors
 /// When its server runs, no such cluster answers, or the directory cannot be written.
 pub fn rejoin(settings: &Settings, is_dry_run: bool) -> Result<Rejoined, ServeError> {
-    let (dir, mut files) = (&settings.data_dir, StdFiles::new(settings));
+    let dir = &settings.data_dir;
+    let mut files = StdFiles::new(settings);
     let home = find_home(&files, Home::Top).map_err(cannot_open)?;
     let path = files.path(home.dir());
     let _lock = retry(LOCK_TIMEOUT, || lock_to_read(dir)).map_err(|error| {

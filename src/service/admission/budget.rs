@@ -216,7 +216,8 @@ impl Permit {
         }
         let accounts = &mut *self.accounts.borrow_mut();
         accounts.last_claim += 1;
-        (self.amount, self.claim) = (accounts.cap(amount), Some(accounts.last_claim));
+        self.amount = accounts.cap(amount);
+        self.claim = Some(accounts.last_claim);
         let claim = Claim { amount: self.amount, granted: Box::new(granted) };
         accounts.change(self.holder, |accounts| {
             accounts.queues.entry(self.holder).or_default().insert(accounts.last_claim, claim);
@@ -388,8 +389,8 @@ impl Accounts {
     fn next_turn(&self) -> Option<Turn> {
         let heads = self.turns.iter().filter_map(|(client, turns)| {
             let turn = turns.first()?;
-            let (held, fits) =
-                (self.held_by(*client), self.admits(turn.holder, turn.amount, Growth::Claim));
+            let held = self.held_by(*client);
+            let fits = self.admits(turn.holder, turn.amount, Growth::Claim);
             (fits || held == 0).then_some((held, !fits, turn.number, turn))
         });
         let (_, is_blocked, _, turn) = heads.min()?;
@@ -515,7 +516,8 @@ mod tests {
         let budget = Budget::new(90);
         let [first, _second, _third] =
             [(1, 30), (2, 30), (3, 5)].map(|(last, amount)| claim(&budget, last, amount));
-        let (large, small) = (claim(&budget, 4, 30), claim(&budget, 3, 1));
+        let large = claim(&budget, 4, 30);
+        let small = claim(&budget, 3, 1);
         assert!(large.is_waiting() && small.is_waiting());
         drop(first);
         assert!(!large.is_waiting() && !small.is_waiting());
@@ -523,7 +525,9 @@ mod tests {
 
     #[test]
     fn random_claims_stay_within_the_capacity_and_are_all_granted() {
-        let (budget, mut prng, mut permits) = (Budget::new(100), Prng::new(1), Vec::new());
+        let budget = Budget::new(100);
+        let mut prng = Prng::new(1);
+        let mut permits = Vec::new();
         for _ in 0..2000 {
             let connection = budget.for_connection(prng.below(3));
             permits.push(claim(&connection, prng.below(5) as u8, 1 + prng.below(60) as usize));

@@ -271,7 +271,8 @@ mod tests {
     #[test]
     fn more_memory_lowers_no_limit_and_a_client_can_open_all_its_streams() {
         let scaled = |it: Limits| {
-            let (streams, window) = (it.max_streams as usize, it.stream_window_bytes as usize);
+            let streams = it.max_streams as usize;
+            let window = it.stream_window_bytes as usize;
             let budgets = [it.watcher_bytes, it.event_bytes, it.request_bytes, it.response_bytes];
             assert!(streams * 2 * KIB < it.buffer_bytes / 2);
             [budgets, [streams, window, it.max_connections, it.buffer_bytes]].concat()

@@ -104,7 +104,8 @@ mod tests {
         let client = IpAddr::from([10, 0, 0, 1]);
         for count in 1..=7 {
             let mut members = Vec::from_iter((0..count).map(|_| DeferredRenewals::default()));
-            let (mut now_ms, mut waits) = (0, 0);
+            let mut now_ms = 0;
+            let mut waits = 0;
             for turn in 0..1_000 {
                 let member = &mut members[turn % count];
                 if member.defer(STREAM, client, now_ms) {

@@ -263,7 +263,8 @@ mod tests {
     fn clients_get_equal_bytes_however_many_writes_they_cancel() {
         let mut queue = LaneQueue::new(Lane::LargeValues);
         for number in 0..1000 {
-            let (large, small) = (queue.ticket(1000), queue.ticket(100));
+            let large = queue.ticket(1000);
+            let small = queue.ticket(100);
             queue.push(client(1), large, 1, 0);
             queue.push(client(2), small, 2, 0);
             if number % 10 > 0 {

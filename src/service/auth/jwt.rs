@@ -52,7 +52,8 @@ impl Jwt {
         // The service has the clock.
         let mut validation = Validation::new(algorithm);
         validation.required_spec_claims.clear();
-        (validation.validate_exp, validation.validate_aud) = (false, false);
+        validation.validate_exp = false;
+        validation.validate_aud = false;
         let jwt = Jwt { algorithm, signing, verifying, validation, ttl_s };
         match jwt.signing.is_some().then(|| jwt.sign("", 1, 0)).transpose()? {
             Some(token) if jwt.read(token.as_bytes()).is_none() => {

@@ -34,7 +34,8 @@ impl Batches {
 
 impl Service {
     pub(super) fn open_batch(&mut self, batch: Gets, now_ms: u64) {
-        let (id, envelope) = (batch.first.id, &batch.first.envelope);
+        let id = batch.first.id;
+        let envelope = &batch.first.envelope;
         if batch.rest.is_empty()
             || self.refusal(&envelope.head, envelope.request.method(), now_ms).is_some()
         {
@@ -152,7 +153,8 @@ impl Service {
     /// Has the further gets looked up in the present state of the store. Returns their number.
     fn pass_on(&mut self, batch: Gets, readable: &Readable, now_ms: u64) -> usize {
         let first = self.calls.open(batch.first.id);
-        let (opened_ms, has_read_index) = (first.opened_ms, first.progress.has_read_index);
+        let opened_ms = first.opened_ms;
+        let has_read_index = first.progress.has_read_index;
         let header = self.replica.header();
 
         let mut count = 0;

@@ -177,7 +177,8 @@ impl Service {
         let part = Rc::new(RefCell::new(self.begin_commit(model, group.request_ms, now_ms)));
         let ticket = self.writes[lane].ticket(0);
 
-        let (mut ids, mut len_bytes) = (Vec::with_capacity(group.writes.len()), 0);
+        let mut ids = Vec::with_capacity(group.writes.len());
+        let mut len_bytes = 0;
         while len_bytes + ids.len() * user_bytes < max_bytes
             && let Some(permits) = self.reserve_for_next(group, model, ids.len(), now_ms)
         {
@@ -297,7 +298,8 @@ impl Service {
             if !results.is_empty() {
                 self.actions.push_back(Action::Grouped(results.len()));
 
-                let (header, results) = (self.replica.header(), std::mem::take(results));
+                let header = self.replica.header();
+                let results = std::mem::take(results);
                 let message = Message::Written(WriteResults { header, results });
                 self.actions.push_back(Action::Send(worker, message));
             }

@@ -103,7 +103,8 @@ impl Service {
     pub(super) fn send_streams_away(&mut self, now_ms: u64) {
         let Some(reason) = self.replica.sends_readers_away() else { return };
         let must_end = |call: &Call| {
-            let (method, progress) = (call.method(), &call.progress);
+            let method = call.method();
+            let progress = &call.progress;
             let is_writing = method.row().mode == Mode::Write && progress.is_in_doubt;
             follows_store(method) && !is_writing && !call.is_closed && call.wait != Wait::Close
         };

@@ -76,7 +76,8 @@ impl Service {
     /// Moves the store's changes to the backlogs, and publishes those that are full.
     pub(super) fn collect_changes(&mut self, now_ms: u64) {
         let Some(changes) = self.replica.reader().take_changes() else { return };
-        let (Owners { all, publish_at_ms }, limits) = (&mut self.owners, &self.shared.limits);
+        let Owners { all, publish_at_ms } = &mut self.owners;
+        let limits = &self.shared.limits;
 
         if changes.is_cleared {
             for owner in &mut all[self.layout.workers()] {
@@ -116,7 +117,8 @@ impl Service {
     pub(super) fn look_up(&mut self, executor: usize, mut group: Group, now_ms: u64) {
         self.collect_changes(now_ms);
 
-        let (store, limits) = (self.replica.store(), &self.shared.limits);
+        let store = self.replica.store();
+        let limits = &self.shared.limits;
         let owner = &mut self.owners.all[executor];
         let is_small = group.gets.len() <= limits.small_group_gets;
         let is_behind = owner.unhandled_keys > BEHIND_TURNS * limits.turn_keys;

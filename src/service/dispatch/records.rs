@@ -209,8 +209,10 @@ impl Service {
         result: &Result<Option<Response>, Error>,
         now_ms: u64,
     ) {
-        let (call, limits) = (self.calls.open(id), &self.shared.limits);
-        let (method, times) = (call.method(), call.trace.times);
+        let call = self.calls.open(id);
+        let limits = &self.shared.limits;
+        let method = call.method();
+        let times = call.trace.times;
         let is_slow = is_slow(times, limits) && has_latency(method);
         let is_failed_login =
             matches!(result, Err(Error::Store(StoreError::Auth(AuthError::AuthFailed))));
@@ -227,10 +229,12 @@ impl Service {
         let calls = u64::from(!call.trace.has_requests);
         self.recorder.count(call, [calls, bytes, took_ms, is_error.into()].map(|it| it as f64));
 
-        let (mut begun, auth) = (call.trace.draft.take(), self.replica.store().auth());
+        let mut begun = call.trace.draft.take();
+        let auth = self.replica.store().auth();
         let finish = |begun: Option<Box<Record>>| {
             let mut record = begun.unwrap_or_else(|| draft(call, auth).into());
-            (record.verdict, record.times) = (verdict, times);
+            record.verdict = verdict;
+            record.times = times;
             record.response_bytes = call.trace.response_bytes + last_bytes;
             if is_failed_login && let Credential::Password(login) = &call.envelope.head.credential {
                 record.subject.facts.push(("user", login.name.clone()));
@@ -278,8 +282,8 @@ impl Service {
         let tally = self.recorder.tally.get_or_insert_with(|| Tally::new(now_ms).into());
         if now_ms >= tally.next_report_ms() {
             let report = tally.report(self.replica.store().auth(), now_ms);
-            let (watches, watch_count) =
-                (self.watches_behind(), self.watchers.counts().open as u64);
+            let watches = self.watches_behind();
+            let watch_count = self.watchers.counts().open as u64;
             self.replica.set_usage(
                 v1::TopResponse { watches, watch_count, ..report }.encode_to_vec().into(),
             );
@@ -289,12 +293,14 @@ impl Service {
     }
 
     fn watches_behind(&mut self) -> Vec<v1::TopWatch> {
-        let (store, loans) = (self.replica.store(), self.shared.loans.get_mut());
+        let store = self.replica.store();
+        let loans = self.shared.loans.get_mut();
         let found = self
             .watchers
             .survey(&mut self.recorder.survey, store.revision(), |id| loans.needed_by(id));
         let describe = |(watcher, behind_revisions): (&Watcher<CallId>, u64)| {
-            let (key, range_end) = (&watcher.filter.key, &watcher.filter.range_end);
+            let key = &watcher.filter.key;
+            let range_end = &watcher.filter.range_end;
             let sample = Sample { key, range_end, ..sample(self.calls.get(watcher.call)?)? };
             Some(v1::TopWatch { call: Some(sample.describe(store.auth())), behind_revisions })
         };
@@ -314,8 +320,8 @@ fn has_latency(method: Method) -> bool {
 }
 
 fn sample(call: &Call) -> Option<Sample<'_>> {
-    let (source, user) =
-        (call.envelope.head.source.as_ref()?, call.progress.caller.user.unwrap_or(UserId::NOBODY));
+    let source = call.envelope.head.source.as_ref()?;
+    let user = call.progress.caller.user.unwrap_or(UserId::NOBODY);
     Some(Sample { source, user, method: call.method(), key: &[], range_end: &[] })
 }
 
@@ -343,7 +349,8 @@ fn watch_record(call: &Call, filter: &Filter, error: &Error, auth: &Auth) -> Rec
 
 /// Returns the result of a call. A write counts as executed whether or not its client has waited.
 fn verdict(call: &Call, result: &Result<Option<Response>, Error>) -> Verdict {
-    let (progress, method) = (&call.progress, call.method());
+    let progress = &call.progress;
+    let method = call.method();
     let is_write = method.row().mode == Mode::Write;
     match (result, &progress.applied) {
         (Err(error), _) => Verdict::of(error),

@@ -22,7 +22,8 @@ pub(crate) fn status(
     let skews = cx.replica.clock_skews().filter(|(.., ms)| ms.unsigned_abs() >= MAX_SKEW_MS);
     let skew = skews.max_by_key(|(.., ms)| ms.unsigned_abs());
     // Released clients match the end of the reason.
-    let (unready, caveat) = (cx.shared.unready(cx.replica), cx.replica.advice());
+    let unready = cx.shared.unready(cx.replica);
+    let caveat = cx.replica.advice();
     let preface = caveat.as_ref().map_or_default(|text| format!("{text}; "));
     let former_members = cx.replica.former_members(cx.now_ms);
     let predecessors = cx.replica.raft().configuration().roster.predecessors.iter();

@@ -134,7 +134,8 @@ impl Assembly {
             cx.reserve(Resource::ResponseBytes, self.copied_bytes + keys_bytes + part_bytes)?;
             self.phase = Phase::Sending;
         }
-        let (mut fragments, mut bytes) = (Vec::new(), 0);
+        let mut fragments = Vec::new();
+        let mut bytes = 0;
         while let Some(Measured::Kept(fragment)) = self
             .measured
             .pop_front_if(|it| matches!(it, Measured::Kept(_)) && bytes <= limits.part_bytes / 2)
@@ -197,7 +198,8 @@ impl Assembly {
 
     /// Takes a step of the read, and returns its work.
     fn read_on(&mut self, max_work: usize, cx: &Context<'_>) -> Handled<usize> {
-        let (store, limits) = (cx.replica.store(), &cx.shared.limits);
+        let store = cx.replica.store();
+        let limits = &cx.shared.limits;
         let read = self.read.as_mut().expect("a range is being read");
         let Some(is_kept) = read.is_kept else {
             let began = store.work();

@@ -57,7 +57,8 @@ pub(crate) fn status(
     cx: &mut Context<'_>,
 ) -> Handled<pb::AuthStatusResponse> {
     cx.read(false)?;
-    let (header, auth) = (Some(cx.replica.header()), cx.replica.store().auth());
+    let header = Some(cx.replica.header());
+    let auth = cx.replica.store().auth();
     Ok(pb::AuthStatusResponse {
         header,
         enabled: auth.is_enabled(),
@@ -85,11 +86,13 @@ pub(crate) fn authenticate(
         commit(cx, |cx| new_key(cx).map(AuthChange::SetTokenKey))?;
     }
     if let Some(jwt) = cx.shared.jwt.clone() {
-        let (name, revision) = (request.name.clone(), cx.replica.store().auth().revision());
+        let name = request.name.clone();
+        let revision = cx.replica.store().auth().revision();
         let unix_ms = cx.shared.tokens.borrow().epoch_ms + cx.now_ms;
         return Err(start(Task::Sign { jwt, name, revision, unix_ms }, cx));
     }
-    let (auth, tokens) = (cx.replica.store().auth(), cx.shared.tokens.borrow());
+    let auth = cx.replica.store().auth();
+    let tokens = cx.shared.tokens.borrow();
     let token = tokens.issue(auth, user, cx.now_ms).ok_or(Error::AuthNotEnabled)?;
     Ok(pb::AuthenticateResponse { header: Some(cx.replica.header()), token })
 }
@@ -218,7 +221,8 @@ pub(crate) fn role_get(
 ) -> Handled<pb::AuthRoleGetResponse> {
     admit_list(cx)?;
     let role = cx.replica.store().auth().role(&request.role).ok_or(AuthError::RoleNotFound)?;
-    let (perm_type, range_end) = (Type::Readwrite.into(), Bytes::from_static(&[0]));
+    let perm_type = Type::Readwrite.into();
+    let range_end = Bytes::from_static(&[0]);
     let all_keys = Permission { perm_type, key: Bytes::new(), range_end };
     let perm = if role.name == ROOT { vec![all_keys] } else { role.permissions.clone() };
     Ok(pb::AuthRoleGetResponse { header: Some(cx.replica.header()), perm })
@@ -291,7 +295,8 @@ fn hash(password: &str, hashed: &str, cx: &mut Context<'_>) -> Handled<Bytes> {
 
     // A login by password leaves the caller's own hash as the result.
     let made = cx.progress.job.as_ref().filter(|result| !result.is_comparison);
-    let (hash, cost) = (made.map(|result| result.hash.clone()), cx.shared.limits.bcrypt_cost);
+    let hash = made.map(|result| result.hash.clone());
+    let cost = cx.shared.limits.bcrypt_cost;
     hash.ok_or_else(|| start(Task::Hash { password: password.into(), cost }, cx))
 }
 

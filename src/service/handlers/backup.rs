@@ -18,7 +18,8 @@ pub(crate) fn snapshot(
 ) -> Handled<Reply<SnapshotRequest, SnapshotResponse>> {
     cx.read(true)?;
     cx.reserve(Resource::Backups, 1)?;
-    let (format, is_own) = (cx.progress.backup_format, cx.progress.backup_format.is_some());
+    let format = cx.progress.backup_format;
+    let is_own = cx.progress.backup_format.is_some();
     if !is_own && !cx.replica.has_memory_for(EtcdEncoder::memory_bytes(cx.replica.store())) {
         let advice = "too little memory is free to sort the keys for etcd's format; use `mokv snapshot \
                       save`, and then `mokv snapshot convert`";
@@ -32,8 +33,11 @@ pub(crate) fn snapshot(
     if !is_own {
         cx.replica.reader().retain_pages(&view);
     }
-    let (status, store) = (cx.replica.status(), cx.replica.store());
-    let (index, term, revision) = (status.applied, status.term, store.revision());
+    let status = cx.replica.status();
+    let store = cx.replica.store();
+    let index = status.applied;
+    let term = status.term;
+    let revision = store.revision();
     let meta = SnapshotMeta { index, term, revision, ..SnapshotMeta::default() };
     let encoder = match is_own {
         true => Encoder::Native(Some(Box::new(snapshot))),
@@ -71,7 +75,8 @@ impl Stream<SnapshotRequest, SnapshotResponse> for Sending {
             self.sent_bytes += blob.len() as u64;
             let remaining_bytes =
                 len_bytes.unwrap_or(self.payload_bytes).saturating_sub(self.sent_bytes);
-            let (header, version) = (Some(self.header), version.to_owned());
+            let header = Some(self.header);
+            let version = version.to_owned();
             return Ok(Next::More(SnapshotResponse { header, remaining_bytes, blob, version }));
         } else if self.has_pages {
             let page = store.next_page(&mut self.view, part_bytes).ok_or(Error::BackupEnded)?;

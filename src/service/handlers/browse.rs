@@ -100,7 +100,8 @@ impl Stream<BrowseRequest, BrowseResponse> for Browsing {
     fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<BrowseResponse>> {
         cx.turn()?;
         cx.whole_store()?;
-        let (store, max_work) = (cx.replica.store(), cx.shared.limits.turn_keys);
+        let store = cx.replica.store();
+        let max_work = cx.shared.limits.turn_keys;
         let is_complete = store.scan(&mut self.scan, max_work, |it| self.listing.add(it))?;
         self.turns += 1;
         if !is_complete && !self.listing.is_full && self.turns < MAX_TURNS {
@@ -150,8 +151,10 @@ impl Listing {
         }
         let entry = self.entries.last_mut().expect("the key has an entry");
         if entry.keys == 0 || item.created.0 < entry.create_revision {
-            (entry.create_revision, entry.mod_revision) = (item.created.0, item.revision.0);
-            (entry.version, entry.lease) = (item.writes, item.lease);
+            entry.create_revision = item.created.0;
+            entry.mod_revision = item.revision.0;
+            entry.version = item.writes;
+            entry.lease = item.lease;
             if !is_folder || self.grouping == Grouping::Queues {
                 let value = item.value.unwrap_or_default();
                 entry.value = Bytes::copy_from_slice(&value[..value.len().min(MAX_VALUE_BYTES)]);
@@ -172,7 +175,8 @@ impl Listing {
 
     /// Returns the name of a key's entry, and whether that is a folder. `None` omits the key.
     fn entry_of<'a>(&self, item: &Item<'a>) -> Option<(&'a [u8], bool)> {
-        let (key, search) = (item.key, &self.search[..]);
+        let key = item.key;
+        let search = &self.search[..];
         let rest = &key[self.prefix_bytes..];
         let is_match = |part: &[u8]| part.eq_ignore_ascii_case(search);
         if !search.is_empty() && !rest.windows(search.len()).any(is_match) {
@@ -198,7 +202,8 @@ impl Listing {
 /// Returns the quotas that cover a key with this prefix. A size tells about all keys of its quota, so the caller
 /// must be able to read those.
 pub(super) fn quotas_around(prefix: &[u8], cx: &Context<'_>) -> Handled<Vec<BrowseQuota>> {
-    let (rights, quotas) = (cx.rights()?, cx.replica.store().quotas());
+    let rights = cx.rights()?;
+    let quotas = cx.replica.store().quotas();
     if quotas.len() > FEW_QUOTAS {
         cx.turn()?;
     }

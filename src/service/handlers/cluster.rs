@@ -35,7 +35,8 @@ pub(crate) fn member_add(
     cx.read(false)?;
     let kind = if request.is_learner { ChangeKind::AddLearner } else { ChangeKind::AddVoter };
     begin(kind, cx.replica.new_member_id(), &request.peer_urls, cx, |change, cx| {
-        let (id, peer_urls) = (change.id, change.peer_urls.clone());
+        let id = change.id;
+        let peer_urls = change.peer_urls.clone();
         let is_learner = change.kind() == ChangeKind::AddLearner;
         let member = Some(pb::Member { id, peer_urls, is_learner, ..pb::Member::default() });
         pb::MemberAddResponse { header: header(cx), member, members: members(cx) }

@@ -124,7 +124,8 @@ impl Stream<KeysRequest, KeysResponse> for KeysRead {
         }
 
         // Each early return drops the page, so a call that waits for its budget holds no keys.
-        let (store, request) = (cx.replica.store(), &self.request);
+        let store = cx.replica.store();
+        let request = &self.request;
         let PartialPage { mut scan, mut items } =
             self.page.take().unwrap_or_else(|| PartialPage::new(request, store.revision()));
         let add = |version: &Version| items.add(version, request);
@@ -205,7 +206,8 @@ impl Waiter {
 
             // One event is enough.
             let allowance = &mut Allowance { visits: cx.shared.limits.turn_keys, bytes: 1 };
-            let (store, filter) = (cx.replica.store(), &cx.watchers[slot].filter);
+            let store = cx.replica.store();
+            let filter = &cx.watchers[slot].filter;
             let events = store.read_events(filter, &mut self.cursor, store.revision(), allowance);
             if !events.is_ok_and(|events| events.is_empty()) {
                 return Ok(());

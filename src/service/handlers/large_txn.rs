@@ -124,7 +124,8 @@ impl LargeDelete {
             Ok(command)
         })?;
         let Effect::Txn(mut response) = effect else { return Err(Error::OutcomeUnknown.into()) };
-        let (at, header) = (Revision(header.revision.cast_unsigned()), Some(header));
+        let at = Revision(header.revision.cast_unsigned());
+        let header = Some(header);
         cx.progress.executed_at = Some(at);
         cx.release(Resource::TxnKeys);
         self.hold.iter().for_each(|hold| cx.replica.reader().exempt(hold, at));

@@ -126,8 +126,8 @@ impl Stream<pb::LeaseTimeToLiveRequest, pb::LeaseTimeToLiveResponse> for KeyList
     fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<pb::LeaseTimeToLiveResponse>> {
         cx.turn()?;
         cx.whole_store()?;
-        let (version, turn_keys) =
-            (cx.replica.store().auth().version(), cx.shared.limits.turn_keys);
+        let version = cx.replica.store().auth().version();
+        let turn_keys = cx.shared.limits.turn_keys;
         if std::mem::replace(&mut self.auth_version, version) != version {
             self.close(cx);
         }
@@ -195,7 +195,8 @@ impl LeaseList {
     fn visit(&mut self, cx: &mut Context<'_>) -> Handled<()> {
         let bytes = cx.replica.store().leases().len() * LISTED_BYTES;
         cx.reserve(Resource::ResponseBytes, bytes)?;
-        let (rights, store) = (cx.rights()?, cx.replica.store());
+        let rights = cx.rights()?;
+        let store = cx.replica.store();
         let is_limited = rights.check(Use::Read, &[0], &[0]).is_err();
         let count = cx.shared.limits.turn_keys.div_ceil(if is_limited { CHECK_KEYS } else { 1 });
         let mut rest = store.leases_from(self.next_id);

@@ -128,7 +128,8 @@ pub(crate) fn leases(
 ) -> Handled<v1::LeasesResponse> {
     cx.read(false)?;
     cx.turn()?;
-    let (store, is_root) = (cx.replica.store(), cx.rights()?.check_root().is_ok());
+    let store = cx.replica.store();
+    let is_root = cx.rights()?.check_root().is_ok();
     let describe = |lease: Lease| {
         let keys = (!request.omits_keys).then(|| store.leased_keys(lease.id));
         let mut keys = keys.into_iter().flatten().map(Version::key).peekable();

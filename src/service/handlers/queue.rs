@@ -73,10 +73,8 @@ impl Queue {
     /// Wakes the call at the next change of a key, or of any key of the queue.
     pub(crate) fn watch(&mut self, key: Option<&[u8]>, cx: &mut Context<'_>) {
         let (key, end) = key.map_or((&self.prefix[..], &self.end[..]), |key| (key, &[]));
-        let (filter, store) = (
-            Filter { key: key.into(), range_end: end.into(), ..Filter::default() },
-            cx.replica.store(),
-        );
+        let filter = Filter { key: key.into(), range_end: end.into(), ..Filter::default() };
+        let store = cx.replica.store();
         self.watchers.push(cx.watchers.add(
             cx.id,
             filter,
@@ -137,7 +135,8 @@ impl<R> Candidate<R> {
         value: Option<Bytes>,
         respond: fn(pb::ResponseHeader, LeaderKey) -> R,
     ) -> Candidate<R> {
-        let (queue, own) = (Queue::new(&name), LeaderKey { name, lease, ..LeaderKey::default() });
+        let queue = Queue::new(&name);
+        let own = LeaderKey { name, lease, ..LeaderKey::default() };
         Candidate {
             queue,
             own,
@@ -229,7 +228,8 @@ impl<Q, R> Stream<Q, R> for Candidate<R> {
                 return Err(Error::SessionExpired.into());
             }
             self.queue.reset(cx);
-            (self.stage, self.own.rev) = (Stage::Joining, 0);
+            self.stage = Stage::Joining;
+            self.own.rev = 0;
             return Err(Halt::Turn);
         }
         self.stage = match &self.stage {
@@ -286,7 +286,8 @@ pub(crate) fn proclamation(own: &LeaderKey, value: Bytes) -> TxnRequest {
 
 /// Without a lease, the key keeps the one that it has.
 fn put(own: &LeaderKey, value: Bytes) -> RequestOp {
-    let (key, lease) = (own.key.clone(), own.lease);
+    let key = own.key.clone();
+    let lease = own.lease;
     let put = pb::PutRequest { key, value, lease, ignore_lease: lease == 0, ..Default::default() };
     RequestOp { request: Some(Request::RequestPut(put)) }
 }

@@ -37,7 +37,8 @@ pub(crate) fn range(
         return Err(wait);
     }
     if is_collected && bytes <= limits.part_bytes {
-        let (summary, versions) = (reading.summary(cx.replica.header()), reading.take(usize::MAX));
+        let summary = reading.summary(cx.replica.header());
+        let versions = reading.take(usize::MAX);
         return Ok(
             Parted::Whole(SmallRange::new(summary, versions.into(), request.keys_only)).into()
         );
@@ -90,7 +91,8 @@ pub(crate) fn point_response(
     found: Option<Version>,
     header: ResponseHeader,
 ) -> RangePart {
-    let (header, count) = (Some(header), i64::from(found.is_some()));
+    let header = Some(header);
+    let count = i64::from(found.is_some());
     let summary = RangeResponse { header, count, ..RangeResponse::default() };
     Parted::Whole(SmallRange::new(summary, found.into_iter().collect(), request.keys_only))
 }

@@ -98,7 +98,8 @@ impl Registry {
             registry.services.insert(service.full_name().to_owned());
         }
         for file in pool.file_descriptor_protos() {
-            let (descriptor, imports) = (file.encode_to_vec().into(), file.dependency.clone());
+            let descriptor = file.encode_to_vec().into();
+            let imports = file.dependency.clone();
             registry.files.insert(file.name().to_owned(), ProtoFile { descriptor, imports });
         }
         registry

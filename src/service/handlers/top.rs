@@ -38,7 +38,8 @@ impl Stream<TopRequest, Box<TopResponse>> for Collecting {
 
 /// Adds up the reports of the members with these names.
 fn merge(members: impl Iterator<Item = (String, Option<TopResponse>)>) -> TopResponse {
-    let (mut all, mut counted_ms) = (TopResponse::default(), Vec::new());
+    let mut all = TopResponse::default();
+    let mut counted_ms = Vec::new();
     for (name, report) in members {
         let Some(mut report) = report else {
             all.missing_members.push(name);
@@ -92,7 +93,8 @@ fn without_repeats(rows: Vec<TopRow>) -> Vec<TopRow> {
 }
 
 fn add(sum: &mut Option<Rates>, rates: Option<Rates>) {
-    let (sum, rates) = (sum.get_or_insert_default(), rates.unwrap_or_default());
+    let sum = sum.get_or_insert_default();
+    let rates = rates.unwrap_or_default();
     sum.calls += rates.calls;
     sum.bytes += rates.bytes;
     sum.seconds += rates.seconds;
@@ -116,7 +118,8 @@ mod tests {
     #[test]
     fn rows_of_several_members_add_up_and_a_silent_member_is_named() {
         let report = |user, bytes, counted_ms| {
-            let (clients, keys) = (vec![row("10.0.0.1", user, bytes)], vec![row("k", user, bytes)]);
+            let clients = vec![row("10.0.0.1", user, bytes)];
+            let keys = vec![row("k", user, bytes)];
             Some(TopResponse { counted_ms, clients, keys, ..TopResponse::default() })
         };
         let members = [("a", report("ann", 1.0, 9)), ("b", None), ("c", report("bob", 5.0, 7))];

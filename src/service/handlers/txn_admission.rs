@@ -81,7 +81,8 @@ pub(crate) fn admit(request: &TxnRequest, cx: &mut Context<'_>) -> Handled<()> {
         cx.require_format(Format::PUT_THEN_DELETE)?;
     }
 
-    let (store, limits) = (cx.replica.store(), &cx.shared.limits);
+    let store = cx.replica.store();
+    let limits = &cx.shared.limits;
     let estimate = estimate(request, 4 * limits.turn_keys, cx)?.unwrap_or(Estimate::MOST);
     let Estimate { mut keys, bytes, has_ranges } = estimate;
     if estimate == Estimate::MOST {

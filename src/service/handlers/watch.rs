@@ -340,9 +340,10 @@ impl Watches {
             return Err("too many watches; cancel some, or raise max-memory-bytes".into());
         }
         let next = if start == Revision(0) { store.revision().next() } else { start };
-        let (is_compacted, is_lost) =
-            (next < store.first_event(), has_gone_back(store, &filter, start));
-        let (takes_fragments, takes_progress) = (request.fragment, request.progress_notify);
+        let is_compacted = next < store.first_event();
+        let is_lost = has_gone_back(store, &filter, start);
+        let takes_fragments = request.fragment;
+        let takes_progress = request.progress_notify;
         let slot = cx.watchers.add(
             cx.id,
             filter,
@@ -431,7 +432,8 @@ impl Watches {
             return self.continue_resuming(slot, allowance, cx);
         }
 
-        let (store, mut cursor) = (cx.replica.store(), Cursor::at(cx.watchers.next(slot)));
+        let store = cx.replica.store();
+        let mut cursor = Cursor::at(cx.watchers.next(slot));
         let Ok(events) =
             store.read_events(&cx.watchers[slot].filter, &mut cursor, self.horizon, allowance)
         else {
@@ -452,7 +454,8 @@ impl Watches {
             self.large = self.out.0.is_empty().then(|| Box::new(large));
             return self.ready.push_front(slot);
         }
-        let (reached, mut needs_turn) = (cursor.revision.prev(), false);
+        let reached = cursor.revision.prev();
+        let mut needs_turn = false;
         if !events.is_empty() || owes_progress && reached == self.horizon && start <= reached {
             let options = &mut cx.watchers[slot].options;
             match events.last() {
@@ -480,7 +483,8 @@ impl Watches {
         allowance: &mut Allowance,
         cx: &mut Context<'_>,
     ) -> Result<(), Error> {
-        let (slot, revision) = (self.ready[0], large.cursor.revision);
+        let slot = self.ready[0];
+        let revision = large.cursor.revision;
         let watcher = &cx.watchers[slot];
         let part = match cx.replica.store().read_events(
             &watcher.filter,
@@ -496,7 +500,8 @@ impl Watches {
         let Some(sent_bytes) = large.sent_bytes else {
             large.len_bytes += part.len_bytes();
             if large.cursor.revision > revision {
-                (large.cursor, large.sent_bytes) = (Cursor::at(revision), Some(0));
+                large.cursor = Cursor::at(revision);
+                large.sent_bytes = Some(0);
             }
             self.large = Some(large);
             return Ok(());

@@ -112,7 +112,8 @@ impl Subject {
         for event in events.take_while(|event| event.revision() == revision) {
             self.add_unless(true, Span::new(Operation::Delete, event.key(), &[]));
         }
-        (self.deleted, self.omitted) = (count as u64, (count - self.spans.len()) as u64);
+        self.deleted = count as u64;
+        self.omitted = (count - self.spans.len()) as u64;
     }
 
     /// Adds a span, unless it is a read and only writes count.
@@ -125,7 +126,8 @@ impl Subject {
         if self.spans.len() == MAX_SPANS {
             self.omitted += 1;
         } else {
-            let (key, range_end) = (cut(&span.key), cut(&span.range_end));
+            let key = cut(&span.key);
+            let range_end = cut(&span.range_end);
             self.spans.push(Span { operation: span.operation, key, range_end });
         }
     }

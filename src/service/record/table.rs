@@ -81,15 +81,19 @@ impl Table {
             rows.into_iter().for_each(|row| self.insert(row));
         }
         let Sample { source, user, method, key, range_end } = sample;
-        let (source, key, range_end) = (Arc::clone(source), key.to_vec(), range_end.to_vec());
-        let (name, lead) = (SmallVec::from(name), usage.weight());
+        let source = Arc::clone(source);
+        let key = key.to_vec();
+        let range_end = range_end.to_vec();
+        let name = SmallVec::from(name);
+        let lead = usage.weight();
         self.insert(Row { name, usage, source, user, method, key, range_end, lead });
     }
 
     /// Multiplies all amounts by a factor below 1.
     pub(super) fn fade(&mut self, factor: f64) {
         self.0.retain(|row| {
-            (row.usage, row.lead) = (row.usage.faded(factor), row.lead * factor);
+            row.usage = row.usage.faded(factor);
+            row.lead = row.lead * factor;
             row.usage.weight() >= MIN_AMOUNT
         });
     }
@@ -119,8 +123,10 @@ impl Row {
             && self.key == sample.key;
         self.lead += if is_alike { usage.weight() } else { -usage.weight() };
         if self.lead < 0.0 {
-            (self.source, self.user) = (Arc::clone(sample.source), sample.user);
-            (self.method, self.lead) = (sample.method, -self.lead);
+            self.source = Arc::clone(sample.source);
+            self.user = sample.user;
+            self.method = sample.method;
+            self.lead = -self.lead;
             sample.key.clone_into(&mut self.key);
             sample.range_end.clone_into(&mut self.range_end);
         }
@@ -156,7 +162,8 @@ mod tests {
 
     #[test]
     fn the_leader_of_each_amount_outlasts_any_number_of_other_names() {
-        let (mut table, source) = (Table::default(), Arc::default());
+        let mut table = Table::default();
+        let source = Arc::default();
         let mut add = |name: &[u8], usage| table.add(name, Usage(usage), sample(&source, &[]));
         add(b"large", [1.0, 1e6, 1.0, 0.0]);
         add(b"slow", [1.0, 10.0, 900.0, 0.0]);
@@ -176,7 +183,8 @@ mod tests {
 
     #[test]
     fn the_example_is_the_call_with_most_of_the_load_and_an_idle_row_fades() {
-        let (mut table, source) = (Table::default(), Arc::default());
+        let mut table = Table::default();
+        let source = Arc::default();
         for number in 0..1000u32 {
             if number % 100 == 0 {
                 table.add(b"row", Usage([1.0, 1e6, 0.0, 0.0]), sample(&source, b"large"));

@@ -113,7 +113,8 @@ impl Tally {
             keys: rows(&self.keys, |row| row.name.to_vec()),
             ..v1::TopResponse::default()
         };
-        (self.total, self.covered_ms) = (self.total.faded(FADING), self.covered_ms * FADING);
+        self.total = self.total.faded(FADING);
+        self.covered_ms = self.covered_ms * FADING;
         for table in [&mut self.clients, &mut self.prefixes, &mut self.keys] {
             table.fade(FADING);
         }

@@ -87,7 +87,9 @@ impl Queue {
 
 impl Relay {
     pub(super) fn new() -> Relay {
-        let (watchers, streams, header) = (Watchers::new(), BTreeMap::new(), <_>::default());
+        let watchers = Watchers::new();
+        let streams = BTreeMap::new();
+        let header = <_>::default();
         Relay {
             watchers,
             streams,
@@ -170,11 +172,14 @@ impl Relay {
     /// and the response.
     pub(super) fn respond(&mut self, id: CallId, max_bytes: usize) -> Option<(usize, Output)> {
         let queue = self.streams.get_mut(&id)?;
-        let (mut taken, mut bytes, mut last) = (Vec::new(), 0, Revision(0));
+        let mut taken = Vec::new();
+        let mut bytes = 0;
+        let mut last = Revision(0);
         while let Some((slot, event)) =
             queue.events.pop_front_if(|(_, it)| bytes < max_bytes || it.version.revision() == last)
         {
-            (bytes, last) = (bytes + size(&event), event.version.revision());
+            bytes = bytes + size(&event);
+            last = event.version.revision();
             taken.push((slot, event));
         }
         taken.first()?;
@@ -188,7 +193,8 @@ impl Relay {
             false => header.revision = last.0.cast_signed(),
         }
         taken.sort_by_key(|(slot, _)| *slot);
-        let (mut taken, mut parts) = (taken.into_iter().peekable(), Vec::new());
+        let mut taken = taken.into_iter().peekable();
+        let mut parts = Vec::new();
         while let Some(&(slot, _)) = taken.peek() {
             let events = std::iter::from_fn(|| taken.next_if(|it| it.0 == slot)).map(|it| it.1);
             let events: Events = events.collect();
@@ -277,10 +283,12 @@ mod tests {
 
         /// Passes one batch of puts, each with a revision of its own.
         fn put(&mut self, stream: u8, count: usize, value_bytes: usize) {
-            let (key, value) = (&[stream], vec![0; value_bytes]);
+            let key = &[stream];
+            let value = vec![0; value_bytes];
             let event = |_| {
                 self.revision = self.revision.next();
-                let (revision, created) = (self.revision, self.revision);
+                let revision = self.revision;
+                let created = self.revision;
                 let item =
                     Item { key, value: Some(&value), revision, created, writes: 1, lease: 0 };
                 Event { version: Version::new(&item), previous: None }
@@ -334,7 +342,8 @@ mod tests {
     #[test]
     fn a_stalled_stream_returns_at_a_quarter_of_the_budget_but_not_below_1_mib() {
         for (shard_mib, queue_mib) in [(2, 1), (4, 1), (16, 4), (64, 16)] {
-            let (mut worker, mut puts) = (Worker::new(shard_mib * MIB, 1), 0);
+            let mut worker = Worker::new(shard_mib * MIB, 1);
+            let mut puts = 0;
             while worker.returned.is_empty() {
                 worker.put(0, 1, 64 * KIB);
                 puts += 1;

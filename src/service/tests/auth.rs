@@ -29,7 +29,9 @@ pub(super) fn grant(kind: Type, key: &'static str, end: &'static str) -> Request
 }
 
 pub(super) fn revoke(key: &'static str, end: &'static str) -> Request {
-    let (role, key, range_end) = ("app".into(), key.into(), end.into());
+    let role = "app".into();
+    let key = key.into();
+    let range_end = end.into();
     Request::RoleRevokePermission(pb::AuthRoleRevokePermissionRequest { role, key, range_end })
 }
 
@@ -38,7 +40,8 @@ pub(super) fn login(name: &str, password: &str) -> Request {
 }
 
 pub(super) fn new_password(password: &str) -> Request {
-    let (name, password) = ("alice".into(), password.into());
+    let name = "alice".into();
+    let password = password.into();
     Request::UserChangePassword(pb::AuthUserChangePasswordRequest {
         name,
         password,
@@ -63,7 +66,9 @@ pub(super) fn guard(mut solo: Solo) -> (Solo, Credential) {
     solo.root(Request::RoleAdd(pb::AuthRoleAddRequest { name: "app".into() }));
     solo.root(grant(Type::Readwrite, "k", "l"));
     for (name, role) in [("root", "root"), ("alice", "app")] {
-        let (user, role, password) = (name.to_owned(), role.into(), "secret".into());
+        let user = name.to_owned();
+        let role = role.into();
+        let password = "secret".into();
         let add = pb::AuthUserAddRequest { name: name.into(), password, ..Default::default() };
         solo.root(Request::UserAdd(add));
         solo.root(Request::UserGrantRole(pb::AuthUserGrantRoleRequest { user, role }));
@@ -104,16 +109,16 @@ enum Kind {
 }
 
 fn keys(secret: &[u8]) -> Jwt {
-    let (signing, verifying) = (
-        EncodingKey::from_secret(secret).expect("it is not empty"),
-        DecodingKey::from_secret(secret).expect("it is not empty"),
-    );
+    let signing = EncodingKey::from_secret(secret).expect("it is not empty");
+    let verifying = DecodingKey::from_secret(secret).expect("it is not empty");
     Jwt::new(Algorithm::HS256, Some(signing), verifying, TTL_MS / 1000).unwrap()
 }
 
 /// Returns the changes that add alice as an administrator, so that only her credentials can fail.
 fn add_alice() -> [Request; 2] {
-    let (name, password, role) = ("alice".to_owned(), "secret".into(), "root".into());
+    let name = "alice".to_owned();
+    let password = "secret".into();
+    let role = "root".into();
     let add = pb::AuthUserAddRequest { name: name.clone(), password, ..Default::default() };
     [
         Request::UserAdd(add),
@@ -375,10 +380,9 @@ fn only_the_present_password_logs_in() {
         ..Default::default()
     }));
     // The Go library that etcd uses has made this hash.
-    let (name, hashed_password) = (
-        "moved".into(),
-        "JDJhJDA0JDNlWDZ3ZVBNeENNTk8vTmlZRS9qaU8uZjZ6b2l6LkdCSXNEV3FXcDBUcnZCNW42Z2JRZm15".into(),
-    );
+    let name = "moved".into();
+    let hashed_password =
+        "JDJhJDA0JDNlWDZ3ZVBNeENNTk8vTmlZRS9qaU8uZjZ6b2l6LkdCSXNEV3FXcDBUcnZCNW42Z2JRZm15".into();
     solo.root(Request::UserAdd(pb::AuthUserAddRequest {
         name,
         hashed_password,
@@ -424,7 +428,8 @@ fn a_refused_password_logs_in_once_it_is_right() {
 
     solo.root(delete_alice());
     assert!(solo.login("alice", "secret").is_err());
-    let (name, password) = ("alice".into(), "secret".into());
+    let name = "alice".into();
+    let password = "secret".into();
     solo.root(Request::UserAdd(pb::AuthUserAddRequest { name, password, ..Default::default() }));
     assert!(solo.login("alice", "secret").is_ok());
 }

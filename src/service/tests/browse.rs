@@ -14,7 +14,8 @@ type Sums = BTreeMap<Bytes, (u64, u64)>;
 
 impl Solo {
     fn put_key(&mut self, key: &[u8], value: &'static str, lease: i64) -> i64 {
-        let (key, value) = (Bytes::copy_from_slice(key), value.into());
+        let key = Bytes::copy_from_slice(key);
+        let value = value.into();
         let put = Request::Put(pb::PutRequest { key, value, lease, ..Default::default() });
         self.call::<pb::PutResponse>(put).unwrap().header.unwrap().revision
     }
@@ -25,7 +26,8 @@ impl Solo {
 
     /// Follows `next` to the end. Returns the sums and the number of calls.
     fn browse_all(&mut self, mut request: BrowseRequest) -> (Sums, usize) {
-        let (mut sums, mut calls) = (Sums::new(), 0);
+        let mut sums = Sums::new();
+        let mut calls = 0;
         while calls == 0 || !request.from.is_empty() {
             let response = self.browse(&request).unwrap();
             assert!(request.limit == 0 || response.entries.len() <= request.limit as usize);
@@ -33,7 +35,8 @@ impl Solo {
                 let sum = sums.entry(entry.name).or_default();
                 *sum = (sum.0 + entry.keys, sum.1 + entry.size_bytes);
             }
-            (request.from, calls) = (response.next, calls + 1);
+            request.from = response.next;
+            calls = calls + 1;
         }
         (sums, calls)
     }
@@ -45,7 +48,8 @@ fn any_text(prng: &mut Prng, max_bytes: u64) -> Bytes {
 }
 
 fn expected(keys: &BTreeMap<Bytes, u64>, request: &BrowseRequest) -> Sums {
-    let (mut sums, search) = (Sums::new(), request.search.to_ascii_lowercase());
+    let mut sums = Sums::new();
+    let search = request.search.to_ascii_lowercase();
     for (key, size_bytes) in keys.range(request.from.clone()..) {
         let Some(rest) = key.strip_prefix(&request.prefix[..]) else { continue };
         let is_inside = matches!(request.end[..], [] | [0]) || *key < request.end;
@@ -69,9 +73,12 @@ fn expected(keys: &BTreeMap<Bytes, u64>, request: &BrowseRequest) -> Sums {
 #[test]
 fn folders_and_searches_match_a_model_now_and_in_the_past() {
     let mut solo = ready(Limits { turn_keys: 3, ..Limits::default() });
-    let (prng, mut keys, mut past) = (&mut Prng::new(1), BTreeMap::new(), (0, BTreeMap::new()));
+    let prng = &mut Prng::new(1);
+    let mut keys = BTreeMap::new();
+    let mut past = (0, BTreeMap::new());
     for round in 0..600 {
-        let (key, value) = (any_text(prng, 4), &"value"[round % 5..]);
+        let key = any_text(prng, 4);
+        let value = &"value"[round % 5..];
         if key.is_empty() {
             continue;
         } else if round % 4 == 3 {

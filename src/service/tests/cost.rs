@@ -139,7 +139,8 @@ impl Metered {
 
 fn check_pause(service: &Service, last: &mut (u64, u64), admitted_bytes: &mut usize) {
     let now = (steps::total(), service.replica.store().work());
-    let (steps, units) = (now.0 - last.0, now.1 - last.1);
+    let steps = now.0 - last.0;
+    let units = now.1 - last.1;
     assert!(units <= MAX_UNITS, "{units} units of work without a pause");
     assert!(steps <= STEPS_PER_UNIT * (units + TURN_KEYS as u64), "{steps} steps as {units} units");
     *last = now;
@@ -212,7 +213,8 @@ fn any_compare() -> impl Strategy<Value = pb::Compare> {
             true => (CompareTarget::Value, TargetUnion::Value(vec![7; LARGE_BYTES + 1].into())),
             false => (CompareTarget::Mod, TargetUnion::ModRevision(i64::MAX)),
         };
-        let (result, target_union) = (CompareResult::Less.into(), Some(target_union));
+        let result = CompareResult::Less.into();
+        let target_union = Some(target_union);
         pb::Compare { key, range_end, result, target: target.into(), target_union }
     })
 }
@@ -347,7 +349,8 @@ fn puts_that_keep_values_are_admitted_as_if_these_had_grown() {
         solo.input(slot, Input::open(HEAD, Request::Txn(txn_of((0..8).map(keep_value)))));
     }
     // The leader does not compact in between if it has logged all of them at once.
-    let (mut open, mut most_bytes) = (68, 0);
+    let mut open = 68;
+    let mut most_bytes = 0;
     while open > 0 {
         let mut observe =
             |it: &Service| most_bytes = it.replica.store().memory_bytes().max(most_bytes);
@@ -482,7 +485,8 @@ fn a_request_is_decoded_within_the_memory_that_it_was_admitted_with() {
     // A group with a malformed transaction, which decoding skips.
     let group =
         [&[0x23, 0x12, 0x02, 0x22, 0x7f, 0x24][..], &empty(100_000).encode_to_vec()].concat();
-    let (too_many, limits) = (Err(StoreError::TooManyOperations.into()), TxnLimits::DEFAULT);
+    let too_many = Err(StoreError::TooManyOperations.into());
+    let limits = TxnLimits::DEFAULT;
     let urls = |count| {
         pb::MemberAddRequest { peer_urls: vec![String::new(); count], is_learner: false }
             .encode_to_vec()
@@ -501,7 +505,8 @@ fn a_request_is_decoded_within_the_memory_that_it_was_admitted_with() {
     ] {
         let admitted = method.decoded_bytes(message.len(), Some(&message), limits);
         assert!(admitted <= method.decoded_bytes(message.len(), None, limits));
-        let (message, mut result) = (Bytes::from(message), Ok(()));
+        let message = Bytes::from(message);
+        let mut result = Ok(());
         let used =
             allocation_counter::measure(|| result = method.decode(message, limits).map(drop));
         assert_eq!(result, expected);

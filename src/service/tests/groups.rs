@@ -233,7 +233,8 @@ fn a_cancelled_write_is_dropped_only_if_it_still_waits_and_the_others_keep_their
     server.put(&HEAD, 0..3 * share, VALUE_BYTES);
     server.run_workers();
 
-    let (proposed, waiting) = (1, share + 5);
+    let proposed = 1;
+    let waiting = share + 5;
     server.input(proposed, Input::Cancel);
     server.input(waiting, Input::Cancel);
     server.run_workers();

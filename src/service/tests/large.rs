@@ -28,7 +28,8 @@ fn loaded(size: (usize, usize)) -> Solo {
 
 /// Compares responses with those of apply in the format that has no limit.
 fn assert_unlimited(size: (usize, usize), requests: impl IntoIterator<Item = pb::TxnRequest>) {
-    let (mut solo, mut unlimited) = (loaded(size), Store::new(1, false, 128));
+    let mut solo = loaded(size);
+    let mut unlimited = Store::new(1, false, 128);
     unlimited.apply(&Command::Upgrade(Format::VERSIONED));
     load(&mut unlimited, size);
     for request in requests {
@@ -104,7 +105,8 @@ impl Solo {
 
 #[test]
 fn a_transaction_that_only_reads_has_no_limit_of_its_own() {
-    let (sort_order, sort_target) = (SortOrder::Descend.into(), SortTarget::Value.into());
+    let sort_order = SortOrder::Descend.into();
+    let sort_target = SortTarget::Value.into();
     let inner = reads([
         RangeRequest { sort_order, sort_target, keys_only: true, ..all_keys() },
         RangeRequest { revision: 200, limit: 150, ..all_keys() },
@@ -133,9 +135,11 @@ fn each_delete_of_a_transaction_returns_the_keys_that_the_earlier_ones_left() {
     let mut prng = Prng::new(1);
     for _ in 0..4 {
         let deletes = (0..12).map(|_| {
-            let (start, len) = (prng.below(40) as usize, prng.below(8) as usize);
+            let start = prng.below(40) as usize;
+            let len = prng.below(8) as usize;
             let range_end = if len == 0 { Bytes::new() } else { put(start + len - 1, 0).key };
-            let (key, prev_kv) = (put(start, 0).key, prng.below(3) > 0);
+            let key = put(start, 0).key;
+            let prev_kv = prng.below(3) > 0;
             Operation::RequestDeleteRange(pb::DeleteRangeRequest { key, range_end, prev_kv })
         });
         let rest = pb::DeleteRangeRequest { range_end: "\0".into(), ..delete_all() };
@@ -174,7 +178,8 @@ fn many_ranges_need_the_memory_of_one_and_see_one_revision_despite_compactions()
     solo.fill(10, 2);
     let request =
         Request::Txn(txn_of([Operation::RequestRange(all_keys()), Operation::RequestTxn(past)]));
-    let (expected, mut bytes) = (solo.call_all(HEAD, vec![request.clone()]), BytesMut::new());
+    let expected = solo.call_all(HEAD, vec![request.clone()]);
+    let mut bytes = BytesMut::new();
     solo.input(STREAM, Input::open(HEAD, request));
     let result = solo.parts(|solo, part| {
         part.put(&mut bytes, |_, _| {});
@@ -211,7 +216,8 @@ fn a_transaction_has_the_largest_response_of_a_range() {
 #[test]
 fn a_large_delete_returns_its_keys_although_their_memory_is_wanted() {
     for size in [MANY, HEAVY] {
-        let (mut solo, mut bytes) = (loaded(size), BytesMut::new());
+        let mut solo = loaded(size);
+        let mut bytes = BytesMut::new();
         let before: RangeResponse = solo.call(Request::Range(all_keys())).unwrap();
         solo.delete_behind(Credential::None, Request::Put(put(size.0, 1)));
         let result = solo.parts(|solo, part| {
@@ -248,14 +254,16 @@ fn a_large_delete_needs_the_right_to_read_and_is_never_reported_as_refused_once_
     assert_eq!(solo.service.replica.store().len(), HEAVY.0);
 
     solo.call_as(ROOT, grant(Type::Readwrite, "k", "l")).unwrap();
-    let (head, mut parts) = (Head { credential: alice, ..HEAD }, 0);
+    let head = Head { credential: alice, ..HEAD };
+    let mut parts = 0;
     solo.input(STREAM, Input::open(head, Request::DeleteRange(delete_all())));
     let result = solo.parts(|solo, _| {
         parts += 1;
         solo.input(0, Input::open(Head { credential: ROOT, ..HEAD }, only_write.clone()));
         solo.run(1);
     });
-    let (error, store) = (result.unwrap_err(), solo.service.replica.store());
+    let error = result.unwrap_err();
+    let store = solo.service.replica.store();
     assert_eq!(error, Error::PrevKvsUnsent(store.revision().0, "PERMISSION_DENIED"));
     assert_eq!((error.outcome(), parts, store.len()), (Outcome::Unknown, 1, 0));
 }

@@ -35,7 +35,8 @@ impl Solo {
 
     /// Takes one step: passes on an action of the replica, gives a turn, or advances the replica.
     fn step(&mut self) {
-        let (service, now_ms) = (&mut self.service, self.now_ms);
+        let service = &mut self.service;
+        let now_ms = self.now_ms;
         match service.replica.poll() {
             Some(replica::Action::Write { queue, .. }) => {
                 service.tell(replica::Input::DiskDone(queue), now_ms)

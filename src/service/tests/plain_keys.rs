@@ -285,7 +285,8 @@ fn a_full_store_renews_a_key_and_keeps_no_lease_of_a_refused_put() {
 #[test]
 fn only_the_first_call_of_a_login_queues_behind_wrong_passwords() {
     let (mut solo, _) = guarded_with(Limits::default());
-    let (alice, get) = (basic("alice:secret"), plain(KeyVerb::Get, "k"));
+    let alice = basic("alice:secret");
+    let get = plain(KeyVerb::Get, "k");
     solo.call_as(alice.clone(), get.clone()).unwrap();
 
     let logins = ["alice:wrong", "mallory:secret", "alice:secret"].map(basic);
@@ -326,7 +327,8 @@ fn large_requests_do_not_queue_among_wrong_passwords() {
 #[test]
 fn a_call_that_logs_in_by_password_and_sets_one_does_not_confuse_the_two() {
     let (mut solo, _) = guarded_with(Limits::default());
-    let (name, password) = ("bob".to_owned(), "his".to_owned());
+    let name = "bob".to_owned();
+    let password = "his".to_owned();
     let add = Request::UserAdd(pb::AuthUserAddRequest { name, password, ..Default::default() });
     let jobs = solo.jobs;
     solo.call_as(basic("root:secret"), add).unwrap();

@@ -142,7 +142,8 @@ fn refusals_and_changes_name_their_user() {
         ]
     );
     // The new password gives root another id.
-    let (name, password) = ("root".to_owned(), "new".to_owned());
+    let name = "root".to_owned();
+    let password = "new".to_owned();
     let change = pb::AuthUserChangePasswordRequest { name, password, ..Default::default() };
     solo.call_as(root, Request::UserChangePassword(change)).unwrap();
     let _ = solo.call_as(ROOT, Request::RoleAdd(pb::AuthRoleAddRequest { name: "app".into() }));
@@ -224,7 +225,8 @@ fn calls_are_counted_while_somebody_asks() {
     let top = solo.top();
     let rows = |rows: &[v1::TopRow]| {
         let row = |it: &v1::TopRow| {
-            let (example, rates) = (it.example.as_ref().unwrap(), it.rates.unwrap());
+            let example = it.example.as_ref().unwrap();
+            let rates = it.rates.unwrap();
             format!(
                 "{} {} {:.0} {:.0} kB",
                 it.name.escape_ascii(),

@@ -95,7 +95,8 @@ impl CrashDisk {
                 self.contents(write.file).write(write);
             }
             DiskOp::Rename { from, to } => {
-                let (from, to) = (self.place(*from), self.place(*to));
+                let from = self.place(*from);
+                let to = self.place(*to);
                 self.names.change(from, Some(to)).expect("the renamed file exists");
             }
             DiskOp::Remove { file } => {
@@ -258,7 +259,8 @@ impl Replaced {
 
 impl Contents {
     fn write(&mut self, write: &BlockWrite) {
-        let (start, end) = (write.offset as usize, write.end() as usize);
+        let start = write.offset as usize;
+        let end = write.end() as usize;
         assert!(start <= self.live.len(), "{} is written beyond its end", write.file);
         let kept = self.live[start..write.start() as usize].to_vec();
         for block in blocks(write) {
@@ -276,7 +278,8 @@ impl Contents {
     }
 
     fn lay_aside(&mut self, block: usize) {
-        let (live, durable_len) = (&self.live, self.durable_len_bytes);
+        let live = &self.live;
+        let durable_len = self.durable_len_bytes;
         self.before.entry(block).or_insert_with(|| {
             let start = (block * BLOCK_BYTES).min(durable_len);
             live[start..(start + BLOCK_BYTES).min(durable_len)].into()
@@ -433,7 +436,8 @@ mod tests {
 
     #[test]
     fn a_file_that_was_never_synced_may_come_back_empty_or_with_zeros() {
-        let (mut empty, mut whole) = (false, false);
+        let mut empty = false;
+        let mut whole = false;
         for seed in 0..50 {
             let mut disk = CrashDisk::default();
             disk.execute(&DiskOp::Create { file: FILE, len_bytes: FILE_BYTES as u64 });
@@ -451,7 +455,8 @@ mod tests {
         let mut disk = disk_with_a_durable_file();
         let write = DiskOp::WriteDurable(block_of(1, 0));
         disk.begin(&write);
-        let (mut prng, mut torn) = (Prng::new(3), disk.clone());
+        let mut prng = Prng::new(3);
+        let mut torn = disk.clone();
         while bytes(&torn) == bytes(&disk) {
             torn = disk.clone();
             torn.tear(&write, &mut prng);

@@ -73,7 +73,8 @@ impl Names {
 
     /// Makes the changes of a folder durable, and the earlier ones of the same places.
     pub(super) fn sync(&mut self, folder: u64) {
-        let (mut places, mut due) = (BTreeSet::new(), Vec::new());
+        let mut places = BTreeSet::new();
+        let mut due = Vec::new();
         for change in std::mem::take(&mut self.pending).into_iter().rev() {
             if change.places().any(|place| place.0 == folder || places.contains(place)) {
                 places.extend(change.places().cloned());
@@ -105,7 +106,8 @@ impl Names {
 
     /// Forgets the folders that no crash can bring back. Returns the numbers of all that is left.
     pub(super) fn prune(&mut self) -> BTreeSet<u64> {
-        let (mut left, mut count) = (BTreeSet::from([ROOT]), 0);
+        let mut left = BTreeSet::from([ROOT]);
+        let mut count = 0;
         while std::mem::replace(&mut count, left.len()) < left.len() {
             let pending = self.pending.iter().filter_map(|it| Some((it.to.as_ref()?, &it.number)));
             for ((folder, _), number) in self.live.iter().chain(&self.durable).chain(pending) {

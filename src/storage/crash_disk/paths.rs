@@ -110,7 +110,8 @@ mod tests {
 
     #[test]
     fn a_move_is_atomic_and_durable_only_with_the_name_of_its_folder() -> io::Result<()> {
-        let (mut disk, paths) = (CrashDisk::default(), ["file", "folder/file"]);
+        let mut disk = CrashDisk::default();
+        let paths = ["file", "folder/file"];
         disk.put("file", b"data")?;
         assert_eq!(survivors(&disk, paths), [vec![], vec!["file"]].into());
         disk.sync_dir("")?;

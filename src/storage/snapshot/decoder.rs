@@ -121,7 +121,9 @@ pub fn read_intact_parts(
     mut each: impl FnMut(SnapshotPart),
 ) -> Option<u64> {
     let mut decoder = SnapshotDecoder::new();
-    let (mut offset, mut chain, end) = (0, 0, disk.len_bytes(file).ok()?);
+    let mut offset = 0;
+    let mut chain = 0;
+    let end = disk.len_bytes(file).ok()?;
     while offset < end {
         let mut step_bytes = BLOCK_BYTES;
         let front = read_or_zeros(disk, file, offset, BLOCK_BYTES);
@@ -314,7 +316,8 @@ impl SnapshotDecoder {
         self.version = version;
         let mut number = || payload.try_get_u64_le().map_err(|_| nonsense);
         let cluster = ClusterId(number()?);
-        let (index, term) = (Index(number()?), Term(number()?));
+        let index = Index(number()?);
+        let term = Term(number()?);
         let revision = Revision(number()?);
         let compacted = match Format((version - FIRST_VERSION) as u8) {
             Format::FIRST => None,
@@ -382,9 +385,12 @@ fn read_first_items(frame: Frame) -> Option<Vec<KeyValue>> {
         if !within || rest.len() < key_bytes + value_bytes {
             return None;
         }
-        let (key, value) = (rest.split_to(key_bytes), rest.split_to(value_bytes));
+        let key = rest.split_to(key_bytes);
+        let value = rest.split_to(value_bytes);
         // That version did not count writes.
-        let (mod_revision, create_revision, version) = (revision, revision, 1);
+        let mod_revision = revision;
+        let create_revision = revision;
+        let version = 1;
         items.push(KeyValue { key, value, mod_revision, create_revision, version, lease: 0 });
     }
     (rest.is_empty() && items.len() == frame.count as usize).then_some(items)

@@ -147,7 +147,9 @@ impl FrameReader {
             self.front(FRAME_HEADER_BYTES).and_then(|it| it.first_chunk::<FRAME_HEADER_BYTES>());
         let Some(&header) = header else { return Ok(None) };
         let u32_at = |at: usize| u32::from_le_bytes(*header[at..].first_chunk().expect("inside"));
-        let (crc, kind, count) = (u32_at(0), u32_at(8), u32_at(20));
+        let crc = u32_at(0);
+        let kind = u32_at(8);
+        let count = u32_at(20);
         let len = FRAME_HEADER_BYTES + u32_at(16) as usize;
         let padded = len.next_multiple_of(BLOCK_BYTES);
         if u32_at(4) != MAGIC || u32_at(12) != self.number || padded > MAX_FRAME_BYTES {

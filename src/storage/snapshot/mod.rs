@@ -229,7 +229,8 @@ mod tests {
     #[test]
     fn claims_follow_the_items() {
         let claims = vec![KeyClaim { key: "key".into(), id: 9 }];
-        let (items, part) = (large(1), ClaimPart { epoch: 2, claims });
+        let items = large(1);
+        let part = ClaimPart { epoch: 2, claims };
         let mut encoder = SnapshotEncoder::new(ClusterId(3), &meta(), COMPACTED);
         assert_eq!(encoder.push(&items[0]), None);
         let mut decoder = SnapshotDecoder::new();

@@ -43,7 +43,8 @@ fn live_on_after(wreck: Wreck) {
 /// Returns a random event that is possible in this state.
 fn any_event(model: &Model, prng: &mut Prng) -> Event {
     let term = model.hard_state.term.0.max(1);
-    let (snapshot, last) = (model.snapshot.0, model.last());
+    let snapshot = model.snapshot.0;
+    let last = model.last();
     match prng.below(12) {
         0 => Event::Vote { term: term + 1 },
         1 => Event::Spare,

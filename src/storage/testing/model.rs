@@ -38,7 +38,8 @@ impl Model {
     pub(super) fn settle(&mut self) {
         let (index, term) = self.snapshot;
         if index > self.base && self.term_at(index) != Some(term) {
-            (self.base, self.log) = (index, Vec::new());
+            self.base = index;
+            self.log = Vec::new();
         }
     }
 

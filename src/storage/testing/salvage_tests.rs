@@ -23,7 +23,8 @@ fn directory(snapshots: &[u64]) -> (CrashDisk, Storage) {
     ops.extend((1..=9).flat_map(|index| storage.append(None, &[entry(index, 1, 5000)])));
     for index in snapshots {
         let mut encoder = SnapshotEncoder::new(CLUSTER, &meta(*index, 1), None);
-        let (key, value) = ("key".into(), vec![1; 300_000].into());
+        let key = "key".into();
+        let value = vec![1; 300_000].into();
         let item = KeyValue { key, value, mod_revision: 1, ..KeyValue::default() };
         let mut pieces: Vec<_> = (0..3).filter_map(|_| encoder.push(&item)).collect();
         pieces.push(encoder.finish());
@@ -83,7 +84,8 @@ fn damage_to_what_other_files_have_loses_nothing() {
 
 #[test]
 fn the_intact_frames_of_a_snapshot_are_saved_if_the_log_before_it_is_gone() {
-    let ((mut disk, mut storage), file) = (directory(&[2, 8]), FileName::Snapshot(Index(8)));
+    let (mut disk, mut storage) = directory(&[2, 8]);
+    let file = FileName::Snapshot(Index(8));
     execute(&mut disk, &storage.truncate_before(Index(9)));
     disk.corrupt(file, |bytes| bytes[5000] ^= 1);
     assert_eq!(saved(&disk, false), (vec![2], vec![missing(3, 9), Finding::LeftOut]));

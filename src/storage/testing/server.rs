@@ -65,7 +65,9 @@ impl Server {
     /// Starts a new server. Returns `Err` if it crashes during the start.
     pub(super) fn start(seed: u64, ops_left: u64) -> Result<Server, Box<Wreck>> {
         let (storage, ops) = Storage::create(IDENTITY, SEGMENT_BYTES);
-        let (disk, model, prng) = (CrashDisk::default(), Model::new(), Prng::new(seed));
+        let disk = CrashDisk::default();
+        let model = Model::new();
+        let prng = Prng::new(seed);
         let mut server = Server { disk, storage, model, prng, ops_left };
         let states = vec![Model::new()];
         server.run(Step { ops, states })?;
@@ -142,7 +144,8 @@ impl Server {
         assert!(none.is_none(), "one item makes no full frame");
         let mut ops = self.storage.snapshot_begin(source, Index(index));
         let bytes = encoder.finish();
-        let (front, back) = (bytes.slice(..4096), bytes.slice(4096..));
+        let front = bytes.slice(..4096);
+        let back = bytes.slice(4096..);
         ops.extend(self.storage.snapshot_write(source, 0, front).expect("in order"));
         ops.extend(self.storage.snapshot_write(source, 4096, back).expect("in order"));
         ops.extend(self.storage.snapshot_finish(source));

@@ -104,7 +104,8 @@ pub(super) fn encode_entries(place: Place, sequence: u64, entries: &[Entry]) -> 
 
 /// Encodes a block that restarts the log after `base`.
 pub(super) fn encode_restart(place: Place, sequence: u64, base: Index) -> Bytes {
-    let (header_bytes, tags) = (HEADER_BYTES, tags(&[]));
+    let header_bytes = HEADER_BYTES;
+    let tags = tags(&[]);
     BlockHeader { sequence, base, header_bytes, length_bytes: 0, tags, kind: RESTART }.encode(place)
 }
 
@@ -133,8 +134,10 @@ impl BlockHeader {
         if ![ENTRIES, RESTART].contains(&kind) || u32_at(0) != checksum(place, &header[4..]) {
             return None;
         }
-        let (sequence, base) = (u64_at(8), Index(u64_at(16)));
-        let (length_bytes, tags) = (u32_at(24), u32_at(28));
+        let sequence = u64_at(8);
+        let base = Index(u64_at(16));
+        let length_bytes = u32_at(24);
+        let tags = u32_at(28);
         Some(BlockHeader { sequence, base, header_bytes: HEADER_BYTES, length_bytes, tags, kind })
     }
 
@@ -250,35 +253,36 @@ mod tests {
     }
 
     proptest! {
-        #[test]
-        fn entries_read_back_and_any_flipped_bit_is_detected(
-            sizes in proptest::collection::vec(0usize..200, 1..6), base in 0u64..1000, bit: usize,
-        ) {
-            let entries: Vec<Entry> =
-                (base + 1..).zip(sizes).map(|(index, size)| entry(index, size)).collect();
-            let block = joined(encode_entries(PLACE, 5, &entries));
-            prop_assert_eq!(decode(PLACE, &block), Some(Content::Entries(entries)));
-            let mut damaged = block.to_vec();
-            let bit = bit % (damaged.len() * 8);
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            prop_assert_eq!(decode(PLACE, &Bytes::from(damaged)), None);
-        }
+            #[test]
+            fn entries_read_back_and_any_flipped_bit_is_detected(
+                sizes in proptest::collection::vec(0usize..200, 1..6), base in 0u64..1000, bit: usize,
+            ) {
+                let entries: Vec<Entry> =
+                    (base + 1..).zip(sizes).map(|(index, size)| entry(index, size)).collect();
+                let block = joined(encode_entries(PLACE, 5, &entries));
+                prop_assert_eq!(decode(PLACE, &block), Some(Content::Entries(entries)));
+                let mut damaged = block.to_vec();
+                let bit = bit % (damaged.len() * 8);
+                damaged[bit / 8] ^= 1 << (bit % 8);
+                prop_assert_eq!(decode(PLACE, &Bytes::from(damaged)), None);
+            }
 
-        #[test]
-        fn garbage_after_a_sound_header_never_panics(
-            base: u64, length_bytes in 0u32..300, is_restart: bool,
-            bytes in proptest::collection::vec(any::<u8>(), 0..300),
-        ) {
-            let (base, kind) = (Index(base), if is_restart { RESTART } else { ENTRIES });
-            let header = BlockHeader { sequence: 1, base, header_bytes: HEADER_BYTES, length_bytes, tags: 0, kind };
-            let mut block = header.encode(PLACE).to_vec();
-            block.extend(bytes);
-            let _ = decode(PLACE, &Bytes::from(block));
-        }
+            #[test]
+            fn garbage_after_a_sound_header_never_panics(
+                base: u64, length_bytes in 0u32..300, is_restart: bool,
+                bytes in proptest::collection::vec(any::<u8>(), 0..300),
+            ) {
+                let base = Index(base);
+    let kind = if is_restart { RESTART } else { ENTRIES };
+                let header = BlockHeader { sequence: 1, base, header_bytes: HEADER_BYTES, length_bytes, tags: 0, kind };
+                let mut block = header.encode(PLACE).to_vec();
+                block.extend(bytes);
+                let _ = decode(PLACE, &Bytes::from(block));
+            }
 
-        #[test]
-        fn garbage_is_rejected(bytes in proptest::collection::vec(any::<u8>(), 0..96)) {
-            prop_assert_eq!(BlockHeader::decode(PLACE, &bytes), None);
+            #[test]
+            fn garbage_is_rejected(bytes in proptest::collection::vec(any::<u8>(), 0..96)) {
+                prop_assert_eq!(BlockHeader::decode(PLACE, &bytes), None);
+            }
         }
-    }
 }

@@ -46,7 +46,8 @@ impl Extents {
             let is_next = (before.place.segment, before.end_bytes, before.last.next())
                 == (block.place.segment, block.place.offset, block.first);
             if is_next && (before.len_bytes() as u64) < file_bytes / PER_SEGMENT {
-                (before.end_bytes, before.last) = (block.end_bytes, block.last);
+                before.end_bytes = block.end_bytes;
+                before.last = block.last;
                 return;
             }
             before.last = block.first.prev();
@@ -93,7 +94,8 @@ impl Extent {
     /// sound. That one may be damaged or not written yet, or its file may be another segment now.
     #[must_use]
     pub(in crate::storage) fn entries(&self, bytes: &Bytes) -> Vec<Entry> {
-        let (mut place, mut found) = (self.place, Vec::new());
+        let mut place = self.place;
+        let mut found = Vec::new();
         while let rest = bytes.slice(bytes.len().min((place.offset - self.place.offset) as usize)..)
             && let Some(block) = decode_header(self.version, place, &rest)
             && let Some(Content::Entries(entries)) = block.content(&rest)

@@ -88,9 +88,12 @@ mod tests {
 
     /// Returns a log of version 1 with so many blocks in each segment.
     fn old_log(blocks: &[usize]) -> CrashDisk {
-        let (mut disk, mut index) = (CrashDisk::default(), 1);
+        let mut disk = CrashDisk::default();
+        let mut index = 1;
         for (count, id) in blocks.iter().zip((1..).map(SegmentId)) {
-            let (file, file_bytes, first_sequence) = (FileName::Segment(id), FILE_BYTES, index);
+            let file = FileName::Segment(id);
+            let file_bytes = FILE_BYTES;
+            let first_sequence = index;
             let header =
                 SegmentHeader { version: VERSION, node: NODE, id, file_bytes, first_sequence };
             let mut image = header.encode().to_vec();

@@ -155,7 +155,8 @@ impl Wal {
     /// Creates an empty log. `ops` creates its first segment.
     pub(super) fn create(node: NodeId, segment_bytes: u64, ops: &mut Vec<DiskOp>) -> Wal {
         check_segment_bytes(segment_bytes);
-        let (version, id) = (PACKED_VERSION, SegmentId(1));
+        let version = PACKED_VERSION;
+        let id = SegmentId(1);
         let mut wal = Wal {
             node,
             header: SegmentHeader {
@@ -187,7 +188,8 @@ impl Wal {
     /// Returns the last block whose ops were returned.
     pub(super) fn last_block(&self) -> LastBlock {
         let used = self.segments.iter().rev().find(|segment| segment.first.is_some());
-        let (sequence, index) = (self.next_sequence - 1, self.last);
+        let sequence = self.next_sequence - 1;
+        let index = self.last;
         used.map_or(LastBlock::NONE, |segment| LastBlock { sequence, segment: segment.id, index })
     }
 
@@ -236,7 +238,9 @@ impl Wal {
                 continue;
             }
             let (now, later) = rest.split_at(fitting);
-            let (place, first, last) = (self.place(), now[0].index(), now[fitting - 1].index());
+            let place = self.place();
+            let first = now[0].index();
+            let last = now[fitting - 1].index();
             self.write_block(first, block::encode_entries(place, self.next_sequence, now), ops);
             let block =
                 Extent { place, version: PACKED_VERSION, end_bytes: self.tail_bytes, first, last };
@@ -253,7 +257,8 @@ impl Wal {
         }
         let block = block::encode_restart(self.place(), self.next_sequence, base);
         self.write_block(base.next(), vec![block], ops);
-        (self.last, self.extents) = (base, Extents::default());
+        self.last = base;
+        self.extents = Extents::default();
         self.retire(self.segments.len() - 1, ops);
     }
 
@@ -286,14 +291,16 @@ impl Wal {
 
     /// Returns how many of `entries` fit into the last segment and the spares.
     pub(super) fn fitting(&self, entries: &[Entry]) -> usize {
-        let (mut free_bytes, mut spares) = (self.free_bytes(), self.spares.ready.len());
+        let mut free_bytes = self.free_bytes();
+        let mut spares = self.spares.ready.len();
         let mut fitting = 0;
         while fitting < entries.len() {
             let room_bytes = free_bytes.min(MAX_BLOCK_BYTES as u64) as usize;
             let block = &entries[fitting..][..block::fitting(&entries[fitting..], room_bytes)];
             if block.is_empty() {
                 let Some(left) = spares.checked_sub(1) else { break };
-                (spares, free_bytes) = (left, self.segment_bytes - BLOCK_BYTES as u64);
+                spares = left;
+                free_bytes = self.segment_bytes - BLOCK_BYTES as u64;
                 continue;
             }
             let len_bytes = block::HEADER_BYTES + block.iter().map(Entry::len_bytes).sum::<usize>();
@@ -318,7 +325,8 @@ impl Wal {
         if !self.spares.is_refused || !self.spares.ready.is_empty() {
             return LogRoom::Enough;
         }
-        let (free_bytes, file_bytes) = (self.free_bytes(), self.active().file_bytes);
+        let free_bytes = self.free_bytes();
+        let file_bytes = self.active().file_bytes;
         if free_bytes > file_bytes / 2 {
             LogRoom::Short
         } else if free_bytes > file_bytes / 16 {
@@ -424,13 +432,15 @@ impl Wal {
     }
 
     fn add_segment(&mut self, id: SegmentId, ops: &mut Vec<DiskOp>) {
-        let (file_bytes, end_bytes) = (self.segment_bytes, BLOCK_BYTES as u64);
+        let file_bytes = self.segment_bytes;
+        let end_bytes = BLOCK_BYTES as u64;
         let spare = self.spares.ready.pop().unwrap_or_else(|| {
             let number = self.spares.take_number();
             ops.push(DiskOp::Create { file: FileName::Spare(number), len_bytes: file_bytes });
             number
         });
-        let (from, to) = (FileName::Spare(spare), FileName::Segment(id));
+        let from = FileName::Spare(spare);
+        let to = FileName::Segment(id);
         let first_sequence = self.next_sequence;
         let version = self.header.version.max(PACKED_VERSION);
         self.header = SegmentHeader { version, node: self.node, id, file_bytes, first_sequence };
@@ -517,7 +527,8 @@ mod tests {
         let mut record_bytes = 0;
         for index in 1..=20_000 {
             let mut builder = EntryBuilder::new(EntryKind::Commands, 0);
-            let (key, value) = (Bytes::from_static(b"k"), Bytes::from_static(b"8 bytes."));
+            let key = Bytes::from_static(b"k");
+            let value = Bytes::from_static(b"8 bytes.");
             builder.push(&Command::Set { key, value });
             let entry = builder.seal(Index(index), Term(1));
             record_bytes += entry.len_bytes() as u64;

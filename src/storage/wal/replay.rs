@@ -374,7 +374,8 @@ impl Reader {
         block: BlockHeader,
         content: Content,
     ) -> Result<(), Damage> {
-        let (place, first) = (image.place(self.position), block.base.next());
+        let place = image.place(self.position);
+        let first = block.base.next();
         self.position = image.align(self.position + block.len_bytes() as u64);
         if let Content::Entries(entries) = content {
             let base = *self.base.get_or_insert(block.base);
@@ -389,8 +390,9 @@ impl Reader {
                 Extent { place, version, end_bytes: self.position, first, last: self.last() };
             self.extents.push(extent, file_bytes);
         } else {
-            (self.base, self.entries, self.extents) =
-                (Some(block.base), <_>::default(), <_>::default());
+            self.base = Some(block.base);
+            self.entries = <_>::default();
+            self.extents = <_>::default();
         }
         let segment = self.segments.last_mut().expect("a segment is being read");
         segment.first.get_or_insert(first);

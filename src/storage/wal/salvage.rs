@@ -19,7 +19,8 @@ pub(in crate::storage) fn intact_runs(
     files: &[FileName],
 ) -> Vec<Run> {
     let Some(node) = node.or_else(|| named_node(disk, files)) else { return Vec::new() };
-    let (mut runs, mut last_sequence) = (Vec::new(), 0);
+    let mut runs = Vec::new();
+    let mut last_sequence = 0;
     for file in files {
         let FileName::Segment(id) = *file else { continue };
         let bytes = read_or_zeros(disk, *file, 0, MAX_SEGMENT_BYTES as usize);

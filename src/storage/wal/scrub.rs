@@ -67,7 +67,8 @@ impl SegmentScan {
             let (block, (version, sequence)) = block.zip(self.next)?;
             block.content(&rest).filter(|_| block.sequence == sequence)?;
             self.offset = align(version, self.offset + block.len_bytes() as u64);
-            (self.next, self.block_bytes) = (Some((version, sequence + 1)), 0);
+            self.next = Some((version, sequence + 1));
+            self.block_bytes = 0;
         }
         Some(false)
     }

@@ -47,7 +47,8 @@ impl Auth {
     pub(in crate::store) fn apply(&mut self, change: AuthChange) -> Result<usize, AuthError> {
         // A faulty peer may have logged it.
         check_change(&change)?;
-        let (is_enabled, id) = (self.is_enabled(), self.head.version.saturating_add(1));
+        let is_enabled = self.is_enabled();
+        let id = self.head.version.saturating_add(1);
         let is_counted = !matches!(change, AuthChange::Enable(_) | AuthChange::SetTokenKey(_));
         let mut visits = 1;
         match change {
@@ -59,10 +60,12 @@ impl Auth {
             AuthChange::Enable(key) | AuthChange::SetTokenKey(key) => {
                 self.check_root_user()?;
                 self.head.is_enabled = true;
-                (self.head.token_key, self.head.token_key_version) = (key, id);
+                self.head.token_key = key;
+                self.head.token_key_version = id;
             }
             AuthChange::Disable(()) => {
-                (self.head.is_enabled, self.head.token_key) = (false, Bytes::new());
+                self.head.is_enabled = false;
+                self.head.token_key = Bytes::new();
             }
             AuthChange::AddUser(user) if self.user(&user.name).is_some() => {
                 return Err(AuthError::UserExists);
@@ -87,7 +90,8 @@ impl Auth {
             AuthChange::DeleteRole(name) => visits += self.delete_role(&name)?,
             AuthChange::GrantPermission(grant) => {
                 let granted = grant.perm.unwrap_or_default();
-                let (key, end) = (granted.key.clone(), granted.range_end.clone());
+                let key = granted.key.clone();
+                let end = granted.range_end.clone();
                 visits += self.set_permission(&grant.name, &key, &end, Some(granted))?;
             }
             AuthChange::RevokePermission(revoke) => {

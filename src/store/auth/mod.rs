@@ -184,7 +184,8 @@ impl Auth {
             auth.check_root_user().map_err(|error| format!("auth is on, but {error}"))?;
         }
         auth.head.version += u64::from(revision > 1 || !auth.roles.is_empty());
-        (auth.head.is_enabled, auth.head.revision) = (is_enabled, revision);
+        auth.head.is_enabled = is_enabled;
+        auth.head.revision = revision;
         Ok(auth)
     }
 
@@ -194,7 +195,9 @@ impl Auth {
         if self.head.version == 0 {
             return Vec::new();
         }
-        let (mut parts, mut part, mut bytes) = (Vec::new(), self.head.clone(), 0);
+        let mut parts = Vec::new();
+        let mut part = self.head.clone();
+        let mut bytes = 0;
         let mut make_room = |part: &mut AuthPart, record_bytes: usize| {
             if bytes >= PART_BYTES {
                 parts.push(std::mem::replace(part, self.head.clone()));
@@ -353,7 +356,8 @@ impl Auth {
         if bytes > MAX_AUTH_BYTES {
             return Err(AuthError::TooManyUsers);
         }
-        (self.memory_bytes, self.merged) = (bytes, RefCell::default());
+        self.memory_bytes = bytes;
+        self.merged = RefCell::default();
         Ok(())
     }
 }

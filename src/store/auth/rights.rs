@@ -152,7 +152,8 @@ impl Auth {
         }
         let Merged { by_user, len } = &mut *self.merged.borrow_mut();
         if *len >= MAX_MERGED_RANGES {
-            (*by_user, *len) = (BTreeMap::new(), 0);
+            *by_user = BTreeMap::new();
+            *len = 0;
         }
         read(by_user.entry((user.id, usage as usize)).or_insert_with(|| {
             let mut all: Vec<_> = of_roles.flat_map(|ranges| ranges.0.iter()).collect();

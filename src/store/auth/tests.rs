@@ -21,7 +21,8 @@ fn add_user(store: &mut Store, name: &str, role: &str) -> Result<UserId, StoreEr
 }
 
 fn grant(name: &str, kind: Type, key: &[u8], end: &[u8]) -> AuthChange {
-    let (key, range_end) = (key.to_vec().into(), end.to_vec().into());
+    let key = key.to_vec().into();
+    let range_end = end.to_vec().into();
     let perm = Some(Permission { perm_type: kind.into(), key, range_end });
     AuthChange::GrantPermission(pb::AuthRoleGrantPermissionRequest { name: name.into(), perm })
 }
@@ -93,7 +94,8 @@ fn users_and_roles_are_bounded_and_a_snapshot_has_them_all() {
     assert_eq!(ends[0], Err(AuthError::TooManyPermissions.into()));
     assert_eq!(ends[32], Err(AuthError::TooManyUsers.into()));
 
-    let (mut view, mut copy) = (store.open_snapshot(Reader::Server), Store::new(2, false, 8));
+    let mut view = store.open_snapshot(Reader::Server);
+    let mut copy = Store::new(2, false, 8);
     while let Some(part) = store.next_page(&mut view, 1).unwrap().auth {
         copy.load_auth(*part);
     }
@@ -128,7 +130,8 @@ fn a_check_visits_one_key_of_a_lease_for_permissions_that_adjoin_in_many_roles()
             let grant = pb::AuthUserGrantRoleRequest { user: "alice".into(), role: role.clone() };
             change(&mut store, AuthChange::GrantRole(grant)).unwrap();
         }
-        let (start, end) = (key(number), key(number + 1));
+        let start = key(number);
+        let end = key(number + 1);
         change(&mut store, grant(&role, Type::Write, start.as_bytes(), end.as_bytes())).unwrap();
         store.apply(&put(start.leak(), 7).by(UserId::SERVER)).result.unwrap();
     }

@@ -35,7 +35,9 @@ impl Chunk {
         let live = deleted.iter().filter(|is_deleted| !**is_deleted).count();
         let deleted = if live < versions.len() { deleted } else { Vec::new() };
 
-        let (counted_from, put_at, hints) = (revision, revision, Hints::default());
+        let counted_from = revision;
+        let put_at = revision;
+        let hints = Hints::default();
         Chunk { versions, live, deleted, counted_from, put_at, hints, section }
     }
 
@@ -113,7 +115,8 @@ impl Chunk {
 
     /// Does the same from position `from` on. It loads few keys if the result is near.
     pub(super) fn first_near(&self, from: usize, key: &[u8]) -> usize {
-        let (later, is_before) = (&self.versions[from..], |version: &Version| version.key() < key);
+        let later = &self.versions[from..];
+        let is_before = |version: &Version| version.key() < key;
         let mut step = 1;
         while later.get(step - 1).is_some_and(is_before) {
             step *= 2;

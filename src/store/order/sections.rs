@@ -58,7 +58,8 @@ impl Order {
         meter: &Meter,
     ) -> (usize, Option<&'a [u8]>) {
         meter.charge(1);
-        let (mut count, mut has_visited) = (0, false);
+        let mut count = 0;
+        let mut has_visited = false;
         let mut sections = self.sections_of((start, end), meter);
         while let Some((range, whole)) = sections.next() {
             if let Some(section) = whole.filter(|section| section.counted_from <= revision) {

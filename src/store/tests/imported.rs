@@ -32,7 +32,8 @@ fn replayed(history: &[Version], revision: u64) -> Vec<KeyValue> {
 
 /// Reads all events that a new watcher may get, as few as possible at a time.
 fn watched(store: &Store, filter: &Filter) -> Vec<Version> {
-    let (mut cursor, mut found) = (Cursor::at(store.first_event()), Vec::new());
+    let mut cursor = Cursor::at(store.first_event());
+    let mut found = Vec::new();
     while cursor.revision <= store.revision() {
         let allowance = &mut Allowance { visits: 1, bytes: 1 };
         let events = store.read_events(filter, &mut cursor, store.revision(), allowance);
@@ -43,13 +44,14 @@ fn watched(store: &Store, filter: &Filter) -> Vec<Version> {
 
 fn check(store: &mut Store, history: &[Version]) {
     for revision in store.compacted().0..=store.revision().0 {
-        let (found, expected) =
-            (all_at(store, revision).expect("it is kept"), replayed(history, revision));
+        let found = all_at(store, revision).expect("it is kept");
+        let expected = replayed(history, revision);
         assert_eq!((found.count as usize, found.kvs), (expected.len(), expected), "at {revision}");
     }
     assert_eq!(store.len(), replayed(history, u64::MAX).len());
     for (key, range_end) in [("a", ""), ("b", ""), ("a", "c"), ("a", "z")] {
-        let (key, range_end) = (key.as_bytes().into(), range_end.as_bytes().into());
+        let key = key.as_bytes().into();
+        let range_end = range_end.as_bytes().into();
         let filter = Filter { key, range_end, ..Filter::default() };
         let is_wanted = |it: &&Version| it.revision() >= store.compacted() && filter.matches(it);
         let expected: Vec<_> = history.iter().filter(is_wanted).cloned().collect();

@@ -156,7 +156,8 @@ fn defragmentation_moves_values_and_changes_nothing() {
     let mut store = filled(Format::LATEST, 5_000, "v");
     store.replay(Command::Compact(Revision(2_000)));
     let state = |store: &mut Store| (all_at(store, 0), store.history_hash(), store.memory_bytes());
-    let (before, old) = (state(&mut store), store.get(b"k004999").cloned().expect("it is set"));
+    let before = state(&mut store);
+    let old = store.get(b"k004999").cloned().expect("it is set");
     let mut next = Some(Vec::new());
     while let Some(start) = next {
         next = store.defragment(&start);
@@ -188,14 +189,16 @@ fn work_of(store: &mut Store, txn: &TxnRequest, responds: bool) -> (Result<(), S
 }
 
 fn by_value(limit: i64) -> RangeRequest {
-    let (sort_order, sort_target) = (SortOrder::Descend.into(), SortTarget::Value.into());
+    let sort_order = SortOrder::Descend.into();
+    let sort_target = SortTarget::Value.into();
     RangeRequest { sort_order, sort_target, limit, keys_only: true, ..prefix() }
 }
 
 #[test]
 fn sorts_by_value_are_limited_at_admission_and_from_format_4_on_at_apply() {
     let mut store = filled(Format::LARGE, 16, &"v".repeat(1 << 20));
-    let (few, many) = (repeated(by_value(0), 2), repeated(by_value(0), 127));
+    let few = repeated(by_value(0), 2);
+    let many = repeated(by_value(0), 127);
     assert_eq!(store.check_work(&few), Ok(()));
     assert_eq!(store.check_work(&many), Err(StoreError::LargeTxn));
     let (result, work) = work_of(&mut store, &many, false);
@@ -242,7 +245,8 @@ fn a_compare_reads_no_more_of_a_value_than_its_request_has() {
 fn deleted_keys_cost_a_transaction_nothing_in_the_present_and_are_limited_in_the_past() {
     let mut store = filled(Format::LATEST, 50_000, "");
     store.apply(&set("k999999", ""));
-    let (key, range_end) = ("k".into(), "k9".into());
+    let key = "k".into();
+    let range_end = "k9".into();
     let delete = DeleteRangeRequest { key, range_end, prev_kv: false };
     let deletes = vec![Request::RequestDeleteRange(delete); 60];
     let page = RangeRequest { limit: 1, ..prefix() };

@@ -21,7 +21,9 @@ struct List(RangeRequest);
 
 impl List {
     fn new(order: SortOrder, limit: usize) -> List {
-        let (key, range_end, limit) = ("k/".into(), "k0".into(), limit as i64);
+        let key = "k/".into();
+        let range_end = "k0".into();
+        let limit = limit as i64;
         List(RangeRequest { key, range_end, limit, sort_order: order.into(), ..Default::default() })
     }
 
@@ -116,7 +118,8 @@ fn a_count_that_no_page_precedes_costs_the_later_writes_and_pauses() {
     store.page_counts.take();
 
     let request = RangeRequest { revision, ..List::new(SortOrder::None, 1).0 };
-    let (mut reading, began) = (store.read(request).expect("it is kept"), steps::total());
+    let mut reading = store.read(request).expect("it is kept");
+    let began = steps::total();
     let mut before = began;
     while !store.read_on(&mut reading, 8).expect("it is small") {
         let steps = steps::total() - std::mem::replace(&mut before, steps::total());
@@ -138,7 +141,8 @@ fn a_poll_for_recent_changes_visits_only_their_chunks() {
     let modified = RangeRequest { min_mod_revision: since, ..all.clone() };
     for (request, keys) in [(modified, 3), (RangeRequest { min_create_revision: since, ..all }, 1)]
     {
-        let (mut reading, before) = (store.read(request).expect("it is kept"), steps::total());
+        let mut reading = store.read(request).expect("it is kept");
+        let before = steps::total();
         while !store.read_on(&mut reading, 10).expect("it is small") {}
         assert!(steps::total() - before < KEYS as u64 / 8, "{} steps", steps::total() - before);
 
@@ -158,7 +162,8 @@ fn a_logged_transaction_neither_uses_nor_leaves_a_count() {
     let success = vec![RequestOp { request: Some(Request::RequestRange(list.0.clone())) }];
     let txn = TxnRequest { success, ..TxnRequest::default() };
     let apply = |store: &mut Store| {
-        let (charged, before) = (charge(store, txn.clone()), store.work());
+        let charged = charge(store, txn.clone());
+        let before = store.work();
         let applied = store.apply(&Command::Txn(Box::new(txn.clone())));
         (charged, store.work() - before, applied)
     };
@@ -170,7 +175,8 @@ fn a_logged_transaction_neither_uses_nor_leaves_a_count() {
 
 #[test]
 fn a_snapshot_of_another_history_ends_the_counts() {
-    let (mut store, mut other) = (upgraded(), upgraded());
+    let mut store = upgraded();
+    let mut other = upgraded();
     create(&mut store, 0..1_000);
     (0..1_001).for_each(|number| create(&mut other, number % 600..number % 600 + 1));
     let mut list = List::new(SortOrder::None, PAGE);
@@ -228,7 +234,8 @@ proptest! {
 
     #[test]
     fn pages_have_the_plain_count_beside_writes_compactions_and_snapshots(seed: u64) {
-        let (mut store, prng) = (upgraded(), &mut Prng::new(seed));
+        let mut store = upgraded();
+let prng = &mut Prng::new(seed);
         create(&mut store, 0..5_000);
         let mut lists: Vec<(List, BTreeSet<Bytes>)> = Vec::new();
 
@@ -257,7 +264,8 @@ proptest! {
 
             let at = prng.below(lists.len() as u64) as usize;
             let (list, keys) = &mut lists[at];
-            let (request, expected) = (list.0.clone(), plain_count(keys, &list.0));
+            let request = list.0.clone();
+let expected = plain_count(keys, &list.0);
             let mut logged = store.read(request.clone()).expect("the revision is kept");
             prop_assert!(store.visit(&mut logged, u64::MAX, usize::MAX, true));
             logged.finish();

@@ -16,7 +16,8 @@ proptest! {
     ) {
         let mut store = upgraded();
         for (kind, word, size) in steps {
-            let (key, before) = (Bytes::from(word), store.quotas().to_vec());
+            let key = Bytes::from(word);
+let before = store.quotas().to_vec();
             let old_bytes = store.get(&key).map_or(0, |it| it.payload_bytes() + KEY_CHARGE_BYTES);
             let new_bytes = key.len() + size / 8 + KEY_CHARGE_BYTES;
             let takes = |it: &QuotaUse| it.used_bytes + (new_bytes - old_bytes) as u64 <= it.limit_bytes;
@@ -45,9 +46,11 @@ fn a_new_quota_pauses_while_it_sums_many_keys() {
     let mut store = upgraded();
     (0..10_000).for_each(|key| drop(store.apply(&set(&format!("a/{key:04}"), "v"))));
 
-    let (mut applied, mut pauses) = (store.begin(quota(b"a/", 1), true, store.work() + 100), 0);
+    let mut applied = store.begin(quota(b"a/", 1), true, store.work() + 100);
+    let mut pauses = 0;
     while applied.is_none() {
-        (applied, pauses) = (store.resume(store.work() + 100), pauses + 1);
+        applied = store.resume(store.work() + 100);
+        pauses = pauses + 1;
     }
     assert!(pauses > 5, "{pauses}");
     assert_eq!(store.quotas()[0].used_bytes, 10_000 * (7 + 128));

@@ -31,7 +31,9 @@ fn scattered_keys_are_sorted_once_in_short_steps() {
 
     let began = steps::total();
     store.need_order();
-    let (mut before, mut longest, mut is_sorted) = (began, 0, false);
+    let mut before = began;
+    let mut longest = 0;
+    let mut is_sorted = false;
     while !is_sorted {
         is_sorted = store.sort(store.work() + 16);
         longest = longest.max(steps::total() - std::mem::replace(&mut before, steps::total()));
@@ -102,7 +104,9 @@ proptest! {
 
     #[test]
     fn a_store_that_defers_its_order_equals_one_that_does_not(seed: u64) {
-        let (mut deferring, mut plain, prng) = (upgraded(), upgraded(), &mut Prng::new(seed));
+        let mut deferring = upgraded();
+let mut plain = upgraded();
+let prng = &mut Prng::new(seed);
         let deferred_at = prng.below(2_000);
         for turn in 0..6_000 {
             if turn == deferred_at {

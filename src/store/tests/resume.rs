@@ -6,7 +6,8 @@ use crate::types::{Supplement, UserId};
 
 /// Returns the verdict on a watch of a range. The check pauses at every opportunity.
 fn resume(store: &Store, (key, range_end): (&[u8], &[u8]), start: u64) -> Resumed {
-    let (key, range_end) = (key.into(), range_end.into());
+    let key = key.into();
+    let range_end = range_end.into();
     let filter =
         Filter { key, range_end, omits_puts: false, omits_deletes: false, previous_after: None };
     let Some(mut check) = store.resumption(Revision(start)) else { return Resumed::Missed };
@@ -31,7 +32,8 @@ proptest! {
         max_ranges in prop_oneof![3usize..9, Just(SUMMARY_RANGES)],
         watches in proptest::collection::vec((b'a'..b'n', 0u8..4, 2u64..40), 20),
     ) {
-        let (mut store, mut all) = (upgraded().summarizing(max_ranges), Vec::new());
+        let mut store = upgraded().summarizing(max_ranges);
+let mut all = Vec::new();
         for (command, step) in steps {
             let before = store.revision();
             store.apply(&command);
@@ -209,8 +211,8 @@ fn a_late_compaction_erases_a_name_that_bounds_a_range_of_later_deletes() {
 
 #[test]
 fn the_summary_of_many_deletes_is_small_and_spares_a_quiet_neighbour() {
-    let (mut summary, mut prng) =
-        (Deletes::new(SUMMARY_RANGES, Revision(0)), crate::prng::Prng::new(1));
+    let mut summary = Deletes::new(SUMMARY_RANGES, Revision(0));
+    let mut prng = crate::prng::Prng::new(1);
     for at in 1..30_000 {
         let team = ["jobs", "sessions"][at as usize % 2];
         summary.add(

@@ -39,7 +39,8 @@ fn written(times: usize) -> Store {
 
 #[test]
 fn a_put_hashes_its_key_once_and_looks_it_up_once_in_each_table() {
-    let (mut store, entry) = (upgraded(), puts());
+    let mut store = upgraded();
+    let entry = puts();
     // A slot that grows reads its other keys.
     store.newest.reserve(16 * KEYS);
     store.older.reserve(16 * KEYS);
@@ -69,7 +70,8 @@ fn a_put_in_a_transaction_does_the_same() {
 
 #[test]
 fn a_put_allocates_only_its_version_and_seldom_a_longer_queue() {
-    let (mut store, entry) = (written(3), puts());
+    let mut store = written(3);
+    let entry = puts();
 
     // The queue of each key has room for four versions, and then doubles.
     for each in [1, 1, 2, 1, 1, 1, 2] {
@@ -118,7 +120,8 @@ fn a_snapshot_prefetches_its_keys_their_past_and_the_events() {
 #[test]
 fn a_read_of_all_events_prefetches_the_values_that_they_replaced() {
     let store = written(3);
-    let (key, range_end) = ([0].into(), [0].into());
+    let key = [0].into();
+    let range_end = [0].into();
     let all = Filter { key, range_end, previous_after: Some(Revision(0)), ..Filter::default() };
     let cursor = &mut Cursor::at(Revision(2 + 2 * KEYS as u64));
     let allowance = &mut Allowance { visits: usize::MAX, bytes: usize::MAX };
@@ -135,7 +138,8 @@ proptest! {
     fn the_commands_of_an_entry_have_the_results_of_single_ones(
         commands in proptest::collection::vec(any_command(), 0..100),
     ) {
-        let (mut batched, mut single) = (upgraded(), upgraded());
+        let mut batched = upgraded();
+let mut single = upgraded();
         let expected = Vec::from_iter(commands.iter().map(|command| single.apply(command)));
 
         prop_assert_eq!(apply_entry(&mut batched, &entry_of(commands)), expected);

@@ -94,7 +94,8 @@ impl<'a> Iterator for RawCommands<'a> {
 
     #[inline]
     fn next(&mut self) -> Option<Self::Item> {
-        let (body, rest) = (self.body, &self.body[self.passed_bytes..]);
+        let body = self.body;
+        let rest = &self.body[self.passed_bytes..];
         if rest.is_empty() {
             return None;
         }
@@ -144,7 +145,8 @@ impl<'a> RawCommand<'a> {
     /// When its value is a malformed message.
     pub fn decode(&self) -> Result<Command, CommandError> {
         let RawCommand { body, header, .. } = self;
-        let (key, mut value) = (body.slice_ref(self.key), body.slice_ref(self.value));
+        let key = body.slice_ref(self.key);
+        let mut value = body.slice_ref(self.value);
         let command = match header.kind {
             SET => Command::Set { key, value },
             DELETE => Command::Delete { key },
@@ -178,7 +180,8 @@ pub(super) fn compared_key(txn: &[u8]) -> Option<&[u8]> {
 /// Returns the first field of a message that is no number, if it has this tag.
 fn first_delimited(mut message: &[u8], tag: u32) -> Option<&[u8]> {
     loop {
-        let (field, value) = (decode_key(&mut message).ok()?, decode_varint(&mut message).ok()?);
+        let field = decode_key(&mut message).ok()?;
+        let value = decode_varint(&mut message).ok()?;
         match field {
             (_, WireType::Varint) => {}
             (found, WireType::LengthDelimited) if found == tag => {

@@ -13,9 +13,11 @@ const PAGE_ITEMS: usize = 4;
 /// Returns a page of the folder in a query. `startFrom` and `marker` are inclusive.
 fn listing(root: &Path, query: &str) -> io::Result<String> {
     let value = |name: &str| query.split('&').find_map(|it| it.strip_prefix(name)).unwrap_or("");
-    let (prefix, mut items) = (value("prefix="), Vec::new());
+    let prefix = value("prefix=");
+    let mut items = Vec::new();
     for entry in fs::read_dir(root.join(prefix))?.flatten() {
-        let (name, found) = (format!("{prefix}{}", entry.file_name().display()), entry.metadata()?);
+        let name = format!("{prefix}{}", entry.file_name().display());
+        let found = entry.metadata()?;
         let item = match found.is_dir() {
             true => format!("<BlobPrefix><Name>{name}/</Name></BlobPrefix>"),
             false => format!(
@@ -49,7 +51,8 @@ pub(super) fn answer(root: &Path, head: &str) -> io::Result<(u16, Vec<u8>)> {
 #[tokio::test]
 async fn a_restore_lists_from_an_offset_in_pages_and_warns_of_the_clock() {
     let cluster = Cluster::empty();
-    let (mut archive, root) = (fixture(&cluster, 2), cluster.directory().to_owned());
+    let mut archive = fixture(&cluster, 2);
+    let root = cluster.directory().to_owned();
     let azure = Mock::start(move |head| answer(&root, head));
     archive.env = vec![
         ("AZURE_STORAGE_ENDPOINT", azure.url.clone()),

@@ -13,13 +13,16 @@ use super::mock::Mock;
 /// Returns the listing of the folder in a query.
 fn listing(root: &Path, query: &str) -> io::Result<String> {
     let value = |name: &str| query.split('&').find_map(|it| it.strip_prefix(name)).unwrap_or("");
-    let (prefix, mut items) = (value("prefix="), Vec::new());
+    let prefix = value("prefix=");
+    let mut items = Vec::new();
     for entry in fs::read_dir(root.join(prefix))?.flatten() {
-        let (key, found) = (format!("{prefix}{}", entry.file_name().display()), entry.metadata()?);
+        let key = format!("{prefix}{}", entry.file_name().display());
+        let found = entry.metadata()?;
         if found.is_dir() {
             items.push(format!("<CommonPrefixes><Prefix>{key}/</Prefix></CommonPrefixes>"));
         } else if key.as_str() > value("start-after=") {
-            let (size, time) = (found.len(), "<LastModified>2026-01-01T00:00:00Z</LastModified>");
+            let size = found.len();
+            let time = "<LastModified>2026-01-01T00:00:00Z</LastModified>";
             items.push(format!("<Contents><Key>{key}</Key><Size>{size}</Size>{time}</Contents>"));
         }
     }
@@ -42,7 +45,8 @@ pub(super) fn answer(root: &Path, head: &str) -> io::Result<(u16, Vec<u8>)> {
 #[tokio::test]
 async fn a_restore_lists_little_and_warns_of_the_clock_and_deletes_need_no_checksum() {
     let cluster = Cluster::empty();
-    let (mut archive, root) = (fixture(&cluster, 2), cluster.directory().to_owned());
+    let mut archive = fixture(&cluster, 2);
+    let root = cluster.directory().to_owned();
     let bucket = Mock::start(move |head| answer(&root, head));
     archive.env = vec![
         ("AWS_ENDPOINT_URL", bucket.url.clone()),

@@ -16,8 +16,8 @@ type Outcome = Result<(), Box<dyn std::error::Error>>;
 async fn each_source_exports_the_lines_of_the_cluster_without_it() -> Outcome {
     let mut cluster = Cluster::start(1).await.patient();
     let archive = Archive::at(&cluster.directory().join("archive"), cluster.directory());
-    let (client, endpoints) =
-        (cluster.client(), format!("--endpoints {}", cluster.nodes[0].rpc_addr));
+    let client = cluster.client();
+    let endpoints = format!("--endpoints {}", cluster.nodes[0].rpc_addr);
     let live = async |line: &str| archive.run(&format!("{line} {endpoints}")).await.ok();
     for key in ["team/z", "team/gone", "team", "other/a", "team/a", "team/z"] {
         client.set(key, key).await?;
@@ -76,7 +76,8 @@ async fn each_source_exports_the_lines_of_the_cluster_without_it() -> Outcome {
 #[tokio::test]
 async fn an_exported_key_of_a_backup_still_expires() -> Outcome {
     let cluster = Cluster::start(1).await.patient();
-    let (client, addr) = (cluster.client(), &cluster.nodes[0].rpc_addr);
+    let client = cluster.client();
+    let addr = &cluster.nodes[0].rpc_addr;
     let mut revision = client.set("plain", "v").await?;
     let mut leases = Vec::new();
     for key in ["ended", "living"] {

@@ -53,7 +53,8 @@ impl Service {
 fn etcd(variable: &str, dir: &Path, name: &str, ports: &[u16], number: usize) -> Service {
     let url = |at: usize| format!("http://127.0.0.1:{}", ports[at]);
     let members = (0..ports.len() / 2).map(|it| format!("{name}{it}={}", url(2 * it + 1)));
-    let (client, peer) = (url(2 * number), url(2 * number + 1));
+    let client = url(2 * number);
+    let peer = url(2 * number + 1);
     let line = format!(
         "--name {name}{number} --data-dir {name}{number} --listen-client-urls {client} \
          --advertise-client-urls {client} --listen-peer-urls {peer} --initial-advertise-peer-urls {peer} \
@@ -65,7 +66,8 @@ fn etcd(variable: &str, dir: &Path, name: &str, ports: &[u16], number: usize) ->
 
 /// Gives MinIO a self-signed certificate, as `openssl req -x509` makes it. Returns its path.
 fn certify(home: &Path) -> String {
-    let (dir, key) = (home.join(".minio/certs"), rcgen::KeyPair::generate().expect("a key"));
+    let dir = home.join(".minio/certs");
+    let key = rcgen::KeyPair::generate().expect("a key");
     let mut params = rcgen::CertificateParams::new(["127.0.0.1".to_owned()]).expect("a name");
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
     let certificate = params.self_signed(&key).expect("it is valid");
@@ -91,7 +93,8 @@ impl Site {
     async fn start(program: Option<&str>, scheme: Option<&str>) -> Site {
         let has_etcd = program.is_some();
         let cluster = if has_etcd { Cluster::empty() } else { Cluster::start(3).await };
-        let (dir, ports) = (cluster.directory().to_owned(), free_ports(7));
+        let dir = cluster.directory().to_owned();
+        let ports = free_ports(7);
         let members = (0..3).filter_map(|it| Some(etcd(program?, &dir, "m", &ports[..6], it)));
         let mut etcd = Vec::from_iter(members);
         etcd.iter_mut().for_each(|member| member.set_running(true));
@@ -199,11 +202,13 @@ impl Observed {
 
     /// Makes random calls for ever. They may fail.
     async fn write(&self, client: Client, mut prng: Prng) {
-        let (mut leases, mut pace) = ([0; 4], tokio::time::interval(Duration::from_millis(4)));
+        let mut leases = [0; 4];
+        let mut pace = tokio::time::interval(Duration::from_millis(4));
         loop {
             pace.tick().await;
             let [key, other] = [(); 2].map(|()| format!("{}/{}", prng.below(8), prng.below(16)));
-            let (value, slot) = (prng.next_u64().to_le_bytes(), prng.below(4) as usize);
+            let value = prng.next_u64().to_le_bytes();
+            let slot = prng.below(4) as usize;
             let put = PutRequest::new(&key, value.repeat(prng.below(40) as usize));
             let txn = match prng.below(40) {
                 0 => TxnRequest::new().then(DeleteRangeRequest::new(Keys::prefix(&key[..2]))),
@@ -257,8 +262,8 @@ async fn disturb(
     let mut faults = [Archiver(0), Archiver(1), BothArchivers, Leader, Bucket, Hole].repeat(rounds);
     prng.shuffle(&mut faults);
     for fault in faults {
-        let (leader, last) =
-            (site.leader().await, observed.further(1 + prng.below(20) as usize).await);
+        let leader = site.leader().await;
+        let last = observed.further(1 + prng.below(20) as usize).await;
         println!("{fault:?} after revision {last}");
         match fault {
             Archiver(number) => site.archivers[number] = None,
@@ -284,9 +289,11 @@ async fn disturb(
 
 /// Returns the revision and the keys in a backup, whose leases must all exist.
 fn read_backup(path: &Path) -> (u64, Vec<KeyValue>) {
-    let (bytes, mut decoder) = (fs::read(path).expect("it exists"), SnapshotDecoder::new());
+    let bytes = fs::read(path).expect("it exists");
+    let mut decoder = SnapshotDecoder::new();
     decoder.feed(bytes[..bytes.len() / BLOCK_BYTES * BLOCK_BYTES].to_vec());
-    let (mut keys, mut leases) = (BTreeMap::new(), vec![0]);
+    let mut keys = BTreeMap::new();
+    let mut leases = vec![0];
     while let Some(part) = decoder.next_part().expect("it is intact") {
         match part {
             SnapshotPart::Leases(part) => leases.extend(part.iter().map(|lease| lease.id)),
@@ -306,7 +313,8 @@ fn read_backup(path: &Path) -> (u64, Vec<KeyValue>) {
 
 /// Returns what an etcd answers that has restored a converted moment.
 async fn served_by_etcd(site: &Site, revision: u64) -> (u64, Vec<KeyValue>) {
-    let (dir, ports) = (site.cluster.directory(), free_ports(2));
+    let dir = site.cluster.directory();
+    let ports = free_ports(2);
     site.archive.run(&format!("snapshot convert URL etcd.db --to etcd --at {revision}")).await.ok();
     let peer = format!("http://127.0.0.1:{}", ports[1]);
     let line =
@@ -328,7 +336,9 @@ async fn served_by_etcd(site: &Site, revision: u64) -> (u64, Vec<KeyValue>) {
 /// Runs the faults, and checks the restores: all in a converted file, and some in a server of each kind.
 async fn check(mut site: Site, rounds: usize, served: usize) -> Site {
     let seed = std::env::var("SEED").map_or(1, |seed| seed.parse().expect("a number"));
-    let (observed, mut prng, client) = (Observed::default(), Prng::new(seed), site.client());
+    let observed = Observed::default();
+    let mut prng = Prng::new(seed);
+    let client = site.client();
     site.archive.until_has(1, 1).await;
     let spans = tokio::select! {
         spans = disturb(&mut site, &observed, rounds, &mut prng) => spans,

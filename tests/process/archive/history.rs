@@ -11,8 +11,8 @@ async fn an_archive_reaches_further_has_times_and_names_its_gaps() -> Result<(),
 {
     let cluster = Cluster::start(1).await.patient();
     let archive = Archive::at(&cluster.directory().join("archive"), cluster.directory());
-    let (client, endpoints) =
-        (cluster.client(), format!("--endpoints {}", cluster.nodes[0].rpc_addr));
+    let client = cluster.client();
+    let endpoints = format!("--endpoints {}", cluster.nodes[0].rpc_addr);
     client.set("k", "compacted").await?;
     client.set("k", "of the base").await?;
     client.compact(client.set("other", "").await?).await?;
@@ -52,8 +52,8 @@ async fn an_archive_reaches_further_has_times_and_names_its_gaps() -> Result<(),
 async fn each_reader_finds_the_first_write_after_a_restore() -> Result<(), mokv_client::Error> {
     let mut cluster = Cluster::start(1).await.patient();
     let dir = cluster.directory().to_owned();
-    let (early, late) =
-        (Archive::at(&dir.join("early"), &dir), Archive::at(&dir.join("late"), &dir));
+    let early = Archive::at(&dir.join("early"), &dir);
+    let late = Archive::at(&dir.join("late"), &dir);
     let endpoints = format!("--endpoints {}", cluster.nodes[0].rpc_addr);
     let run = async |line: &str| early.run(&format!("{line} {endpoints}")).await.ok();
     let without_times = |text: String| {
@@ -107,8 +107,8 @@ async fn each_reader_finds_the_first_write_after_a_restore() -> Result<(), mokv_
 async fn an_undo_takes_a_hole_from_the_next_base_or_refuses() -> Result<(), mokv_client::Error> {
     let cluster = Cluster::start(1).await.patient();
     let archive = Archive::at(&cluster.directory().join("archive"), cluster.directory());
-    let (client, endpoints) =
-        (cluster.client(), format!("--endpoints {}", cluster.nodes[0].rpc_addr));
+    let client = cluster.client();
+    let endpoints = format!("--endpoints {}", cluster.nodes[0].rpc_addr);
     let base = client.set("k", "good").await?;
     let mut archiver = archive.start("a.log", &endpoints);
     archive.until_has(1, base).await;

@@ -23,7 +23,8 @@ impl Mock {
             let request = read_request(&socket)?;
             let _ = sender.send(request.clone());
             let (status, body) = answer(&request)?;
-            let (len, last) = (body.len(), body.len().saturating_sub(1));
+            let len = body.len();
+            let last = body.len().saturating_sub(1);
             write!(
                 socket,
                 "HTTP/1.1 {status} \r\ndate: {DATE}\r\nlast-modified: {DATE}\r\netag: 1\r\n\

@@ -130,7 +130,8 @@ async fn stop(archiver: &mut Process) {
 #[tokio::test]
 async fn each_change_of_the_quotas_brings_one_base_and_a_restore_has_them() {
     let mut cluster = Cluster::start(1).await;
-    let (client, dir) = (cluster.client(), cluster.directory().to_owned());
+    let client = cluster.client();
+    let dir = cluster.directory().to_owned();
     let archive = Archive::at(&dir.join("archive"), &dir);
     client.set_quota("ads/", 1 << 20).await.expect("it serves");
     let mut archiver =
@@ -153,7 +154,8 @@ async fn each_change_of_the_quotas_brings_one_base_and_a_restore_has_them() {
 async fn a_wrong_delete_is_found_in_the_log_and_the_moment_before_it_is_restored() {
     let mut cluster = Cluster::start(1).await;
     let archive = Archive::at(&cluster.directory().join("off/site"), cluster.directory());
-    let (client, port) = (cluster.client(), free_ports(1)[0]);
+    let client = cluster.client();
+    let port = free_ports(1)[0];
     let endpoints = format!("--endpoints {}", cluster.nodes[0].rpc_addr);
     let mut archiver =
         archive.start("a.log", &format!("{endpoints} --metrics-addr 127.0.0.1:{port}"));
@@ -327,7 +329,8 @@ async fn a_moment_that_cannot_be_restored_is_refused_with_the_nearest_ones() {
     let second = hole["to"].as_str().and_then(|it| it.split_once('.')).expect("a time").0;
     refused(&archive, &format!("{second}Z"), &["is in a hole"]).await;
 
-    let (logs, bases) = (archive.objects("log"), archive.objects("base"));
+    let logs = archive.objects("log");
+    let bases = archive.objects("base");
     fs::write(&logs[2], "MOKVARCH\x01\0\0\0 and something else").expect("it is writable");
     let nearest = ["is revision 3 (", "or revision 8 ("];
     refused(&archive, "5", &[&["0004 is damaged: its checksum"], &nearest[..]].concat()).await;
@@ -346,7 +349,8 @@ async fn a_moment_that_cannot_be_restored_is_refused_with_the_nearest_ones() {
 #[tokio::test]
 async fn a_log_that_no_base_precedes_is_reported_and_so_is_a_time_after_the_end() {
     let cluster = Cluster::empty();
-    let (archive, now) = (released(&cluster), format!("{:.0}", jiff::Timestamp::now()));
+    let archive = released(&cluster);
+    let now = format!("{:.0}", jiff::Timestamp::now());
     archive
         .run(&format!("snapshot status URL --at {now}"))
         .await

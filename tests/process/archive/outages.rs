@@ -26,7 +26,8 @@ fn serve(
     count: usize,
     fault: Fault,
 ) -> (Archive, Mock) {
-    let (root, failed) = (local.scratch.clone(), AtomicUsize::new(0));
+    let root = local.scratch.clone();
+    let failed = AtomicUsize::new(0);
     let answer = if url.starts_with("s3") { bucket::answer } else { azure::answer };
     let mock = Mock::start(move |head| {
         if !head.contains(part) || failed.fetch_add(1, Ordering::Relaxed) >= count {

@@ -13,7 +13,8 @@ const CREDENTIALS: &str = r#"{"AccessKeyId": "a", "SecretAccessKey": "b", "Token
 async fn the_proxy_gets_the_requests_for_a_bucket_and_none_for_local_credentials() {
     let dir = tempfile::tempdir().expect("a directory");
     fs::write(dir.path().join("token"), "hush").expect("it is writable");
-    let (proxy, bucket) = (Mock::always(403, ""), Mock::always(403, ""));
+    let proxy = Mock::always(403, "");
+    let bucket = Mock::always(403, "");
     let service = Mock::always(200, CREDENTIALS);
     let mut archive = Archive::at(dir.path(), dir.path());
     for scheme in ["s3", "az"] {

@@ -27,7 +27,8 @@ fn released(version: &str) -> Option<OsString> {
 
 async fn continue_beside(released: &OsStr, is_paused: bool) {
     let mut cluster = Cluster::start(1).await;
-    let (client, dir) = (cluster.client(), cluster.directory().to_owned());
+    let client = cluster.client();
+    let dir = cluster.directory().to_owned();
     let archive = Archive::at(&dir.join("archive"), &dir);
     let endpoints = format!("--endpoints={}", cluster.nodes[0].rpc_addr);
     let mut old =
@@ -44,7 +45,8 @@ async fn continue_beside(released: &OsStr, is_paused: bool) {
     if is_paused {
         old.signal(Signal::STOP);
     }
-    let (mut new, logs) = (archive.start("new.log", &endpoints), archive.objects("log"));
+    let mut new = archive.start("new.log", &endpoints);
+    let logs = archive.objects("log");
     write(75).await;
     let is_merged = async || ensure(logs.iter().all(|it| !it.exists()), new.output());
     poll::until("the old segments are merged", 4 * READY_LIMIT, is_merged).await;
@@ -85,7 +87,9 @@ async fn a_cluster_and_its_archive_go_forward_back_and_forward_and_are_finalized
     let mut archiver = old.start("archiver.log", &endpoints);
     old.until_has(1, 1).await;
 
-    let (ledger, client, mut states) = (Arc::default(), cluster.client(), Vec::new());
+    let ledger = Arc::default();
+    let client = cluster.client();
+    let mut states = Vec::new();
     let writers = Writers::start(&ledger, &client, "key", 4);
     for archive in [&new, &old, &new] {
         cluster.binary = archive.binary.clone();
@@ -146,7 +150,9 @@ async fn a_cluster_and_its_archive_are_upgraded_and_downgraded_under_load() {
         let endpoints = format!("--endpoints={}", addrs.join(","));
         let mut archiver = old.start("archiver.log", &endpoints);
         old.until_has(1, 1).await;
-        let (ledger, client, mut states) = (Arc::default(), cluster.client(), Vec::new());
+        let ledger = Arc::default();
+        let client = cluster.client();
+        let mut states = Vec::new();
         let writers = Writers::start(&ledger, &client, "key", 4);
         // Each archiver follows members of both releases.
         for archive in [&new, &old] {

@@ -58,8 +58,10 @@ async fn an_archive_of_format_2_is_restored_and_pruned() {
 
 #[tokio::test]
 async fn the_age_of_an_archive_shows_without_a_cluster() {
-    let (cluster, ports) = (Cluster::empty(), free_ports(2));
-    let (archive, addr) = (fixture(&cluster, 1), format!("127.0.0.1:{}", ports[0]));
+    let cluster = Cluster::empty();
+    let ports = free_ports(2);
+    let archive = fixture(&cluster, 1);
+    let addr = format!("127.0.0.1:{}", ports[0]);
     archive.run("archive status URL --max-age 5m").await.says(1, "ago; check its archiver");
     archive.run("archive prune URL").await.says(1, "stores no retention");
     let flags = format!("--retention= --metrics-addr {addr} --endpoints 127.0.0.1:{}", ports[1]);
@@ -111,7 +113,8 @@ async fn an_ended_timeline_is_named_and_stays_until_the_operator_deletes_it() {
     assert!(restored.starts_with(&format!("revision {last},")), "{restored}");
 
     let status: Value = archive.run("archive status URL -o json").await.ok().parse().expect("JSON");
-    let (ended, written) = (&status["timelines"][0], &status["timelines"][1]);
+    let ended = &status["timelines"][0];
+    let written = &status["timelines"][1];
     assert!(ended["outlived"] == true && ended["prune_command"] == command, "{status}");
     assert!(written["outlived"] == false && written["prune_command"].is_null(), "{status}");
 
@@ -153,7 +156,8 @@ async fn a_drill_takes_over_neither_the_restores_nor_the_retention() {
     for (number, (flag, timeline)) in runs.into_iter().enumerate() {
         // The member serves production, an empty drill, and production again.
         cluster.kill_all();
-        let (data, aside) = (&cluster.nodes[0].data_dir, cluster.directory().join("aside"));
+        let data = &cluster.nodes[0].data_dir;
+        let aside = cluster.directory().join("aside");
         let moved = match number {
             0 => Ok(()),
             1 => fs::rename(data, aside),

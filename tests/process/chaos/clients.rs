@@ -122,12 +122,15 @@ impl Clients {
         prng: &mut Prng,
     ) -> Clients {
         let stopping = Arc::new(AtomicBool::new(false));
-        let (mut tasks, mut callers) = (JoinSet::new(), 0);
+        let mut tasks = JoinSet::new();
+        let mut callers = 0;
         for endpoint in endpoints {
             for calls in BURSTS {
                 let client = endpoint.client();
-                let (recording, stopping) = (recording.clone(), stopping.clone());
-                let (first, mut prng) = (callers, Prng::new(prng.next_u64()));
+                let recording = recording.clone();
+                let stopping = stopping.clone();
+                let first = callers;
+                let mut prng = Prng::new(prng.next_u64());
                 callers += calls;
                 tasks.spawn(async move {
                     while !stopping.load(Ordering::Relaxed) {
@@ -164,7 +167,8 @@ impl Clients {
         self.stopping.store(true, Ordering::Relaxed);
         abort(&mut self.strangers);
         self.tasks.join_all().await;
-        let (end, mut last) = (Instant::now() + SETTLE_LIMIT, 0);
+        let end = Instant::now() + SETTLE_LIMIT;
+        let mut last = 0;
         for endpoint in &self.endpoints {
             let (remaining, revision) =
                 poll::until("a member lists its leases", 2 * SETTLE_LIMIT, async || {

@@ -75,7 +75,8 @@ pub(super) async fn run(
         recording.now().1.leases.granted.insert(number, lease);
         for _ in 0..prng.below(MAX_RENEWALS + 1) {
             sleep(Duration::from_millis(prng.below(MAX_PAUSE_MS))).await;
-            let (sent_us, renewal) = (recording.now().0, pb::LeaseKeepAliveRequest { id });
+            let sent_us = recording.now().0;
+            let renewal = pb::LeaseKeepAliveRequest { id };
             match call(any(&mut prng), Method::LeaseKeepAlive, renewal).await {
                 Some(pb::LeaseKeepAliveResponse { ttl: 1.., .. }) => lease.renewed_us = sent_us,
                 Some(_) => lease.refused_us = lease.refused_us.or(Some(recording.now().0)),
@@ -111,7 +112,8 @@ async fn attach_keys(client: u32, recording: &Recording, endpoint: &Endpoint, le
 /// Returns a member's leases and leased keys, and its revision.
 pub(super) async fn remaining(endpoint: &Endpoint) -> Option<(Vec<String>, u64)> {
     let listed: pb::LeaseLeasesResponse = call(endpoint, Method::LeaseLeases, ()).await?;
-    let (key, range_end) = (KEYS.start.into(), KEYS.end.into());
+    let key = KEYS.start.into();
+    let range_end = KEYS.end.into();
     let range = pb::RangeRequest { key, range_end, keys_only: true, ..Default::default() };
     let found: pb::RangeResponse = call(endpoint, Method::Range, range).await?;
     let addr = &endpoint.addr;

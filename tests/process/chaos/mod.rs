@@ -176,7 +176,8 @@ async fn round(seed: u64, parent: &Path, effects: &mut BTreeMap<Fault, usize>) -
         *effects.entry(event.fault).or_default() += 1;
     }
     report::write(&directory, seed, &recorded, error.as_deref());
-    let (setup, operations) = (Setup::of(seed), recorded.history.operations.len());
+    let setup = Setup::of(seed);
+    let operations = recorded.history.operations.len();
     let Some(error) = error else {
         println!("seed {seed} ({setup}): {operations} operations, {}", report_in(&directory));
         check_coverage(&recorded);
@@ -270,7 +271,8 @@ async fn run_cluster(seed: u64, directory: PathBuf, recording: Arc<Recording>) -
 
 /// Returns the largest delay of a timer of this process during `time`. Heartbeats are as late.
 async fn latest_timer(time: Duration) -> Duration {
-    let (began, mut latest) = (Instant::now(), Duration::ZERO);
+    let began = Instant::now();
+    let mut latest = Duration::ZERO;
     while began.elapsed() < time {
         let slept = Instant::now();
         tokio::time::sleep(TIMER).await;

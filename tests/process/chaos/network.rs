@@ -77,7 +77,8 @@ pub(super) async fn start_cluster(setup: Setup, directory: &Path) -> (Cluster, V
     for number in 0..size {
         cluster.add_node();
         let node = &mut cluster.nodes[number];
-        let (name, host) = (node.name.clone(), host(number));
+        let name = node.name.clone();
+        let host = host(number);
         node.rpc_addr = format!("{host}:{RPC_PORT}");
         node.gossip_addr = format!("{host}:{PEER_PORT}");
         node.log = directory.join(format!("{name}.log"));

@@ -38,8 +38,10 @@ pub(super) fn write(directory: &Path, seed: u64, recorded: &Recorded, error: Opt
             Ok(effect) => (effect, ""),
             Err(reason) => (reason, " class=none"),
         };
-        let (fault, ended) = (event.fault, event.ended_us.map_or_default(seconds));
-        let (began, effect) = (seconds(event.began_us), escape(effect));
+        let fault = event.fault;
+        let ended = event.ended_us.map_or_default(seconds);
+        let began = seconds(event.began_us);
+        let effect = escape(effect);
         writeln!(rows, "<tr{style}><td>{began}<td>{ended}<td>{fault:?}<td>{effect}")
             .expect("a string takes all");
         rows
@@ -173,7 +175,8 @@ fn draw_leaders(recorded: &Recorded, area: &Area<'_>) -> DrawResult {
     mesh.draw()?;
     chart.draw_series(bands(recorded, height))?;
     let reigns = recorded.leaders.windows(2).filter_map(|pair| {
-        let (from, until) = (pair[0].0 as f64 / 1e6, pair[1].0 as f64 / 1e6);
+        let from = pair[0].0 as f64 / 1e6;
+        let until = pair[1].0 as f64 / 1e6;
         let at = pair[0].1? as f64;
         Some(Rectangle::new([(from, at - 0.2), (until, at + 0.2)], BLUE.filled()))
     });

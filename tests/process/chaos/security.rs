@@ -112,7 +112,8 @@ impl Endpoint {
     pub(super) async fn connect(&self) -> io::Result<(SendRequest<Bytes>, JoinSet<()>)> {
         let socket = TcpStream::connect(&self.addr).await?;
         socket.set_nodelay(true)?;
-        let (mut builder, mut driver) = (Builder::new(), JoinSet::new());
+        let mut builder = Builder::new();
+        let mut driver = JoinSet::new();
         builder.initial_window_size(WINDOW_BYTES).initial_connection_window_size(WINDOW_BYTES);
         let sender = if let Some(security) = &self.security {
             let name = socket.peer_addr()?.ip().into();
@@ -190,7 +191,8 @@ pub(super) fn administrator(cluster: &Cluster) -> Client {
 /// Adds the users, and waits until access control is on at every member.
 pub(super) async fn enable(endpoints: &[Endpoint]) {
     // `List` needs the permission to read all keys.
-    let (key, range_end) = ("\0".into(), "\0".into());
+    let key = "\0".into();
+    let range_end = "\0".into();
     let perm = Some(Permission { perm_type: permission::Type::Readwrite.into(), key, range_end });
     let grant = pb::AuthRoleGrantPermissionRequest { name: "app".into(), perm };
     let last = [(Method::RoleGrantPermission, grant.encode_to_vec()), (Method::AuthEnable, vec![])];
@@ -209,7 +211,8 @@ pub(super) async fn enable(endpoints: &[Endpoint]) {
 /// Checks that every member refuses a call without a token, and a public call without TLS.
 pub(super) async fn check_refusals(endpoints: &[Endpoint]) {
     for endpoint in endpoints {
-        let (stranger, addr) = (endpoint.anonymous(), &endpoint.addr);
+        let stranger = endpoint.anonymous();
+        let addr = &endpoint.addr;
         poll::until("a call without a token is refused", READY_LIMIT, async || {
             match stranger.get_stale(STRANGER_KEY).await {
                 Err(error) if error.is_unauthenticated() => Ok(()),
@@ -226,7 +229,8 @@ pub(super) async fn check_refusals(endpoints: &[Endpoint]) {
 /// Calls a member without a token until its task is dropped. A member that has just started, even
 /// with an empty disk, must not serve such a call either.
 pub(super) async fn run_stranger(endpoint: Endpoint) {
-    let (stranger, addr) = (endpoint.anonymous(), &endpoint.addr);
+    let stranger = endpoint.anonymous();
+    let addr = &endpoint.addr;
     for turn in (0..3).cycle() {
         let (call, answer) = match turn {
             0 => ("stale read", stranger.get_stale(STRANGER_KEY).await.map(drop)),

@@ -22,7 +22,8 @@ fn large_values_on_thin_links_cause_no_failure_and_no_election() {
 #[ignore = "runs within namespaces of its own, which the test above makes"]
 async fn in_namespaces() {
     let (cluster, _logs) = start().await;
-    let (leader, client) = (cluster.leader().await, cluster.client());
+    let leader = cluster.leader().await;
+    let client = cluster.client();
     let term = cluster.status(leader).await.expect("it answers").term;
     for node in &cluster.nodes {
         network::set_link(&node.name, &Link { mbits: Some(10), ..Link::default() });

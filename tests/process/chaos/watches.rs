@@ -125,7 +125,8 @@ async fn watch(
         }
     };
     let receive = async {
-        let (mut body, mut input) = (response.await?.into_body(), BytesMut::new());
+        let mut body = response.await?.into_body();
+        let mut input = BytesMut::new();
         loop {
             let data = body.data().await.ok_or("the stream ended")??;
             body.flow_control().release_capacity(data.len())?;
@@ -214,7 +215,8 @@ fn log_of(history: &History, watches: &Watches) -> Result<Log, String> {
         Some((revision.0, keys.into_iter().next()?, value))
     });
     let events = watches.iter().flatten().flat_map(|received| received.response.events());
-    let (mut log, mut revisions) = (Log::new(), BTreeMap::new());
+    let mut log = Log::new();
+    let mut revisions = BTreeMap::new();
     for event in acknowledged.chain(events.cloned()) {
         let (revision, key, value) = event.clone();
         let keys = leases::lease_of(&key).map_or_else(|| vec![key], leases::keys_of);
@@ -272,7 +274,8 @@ mod tests {
 
     /// Returns a response with some of the true events.
     fn events(positions: &[usize]) -> Response {
-        let (a, b) = ("lease/1/a", "lease/1/b");
+        let a = "lease/1/a";
+        let b = "lease/1/b";
         let all = [
             (2, "k1", Some(0)),
             (3, a, Some(1)),

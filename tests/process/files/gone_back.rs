@@ -62,7 +62,8 @@ fn advice(ran: &Ran) -> &str {
 #[tokio::test]
 async fn followers_keep_their_state_until_half_of_the_keys_are_back() {
     let mut cluster = Cluster::start(1).await;
-    let (desk, client) = (Desk::new(&cluster), cluster.client());
+    let desk = Desk::new(&cluster);
+    let client = cluster.client();
     set_all(&client, "a b c d", "old").await;
     let cache = client.cache("app/").await.unwrap();
     let _pull = desk.spawn("pull app out --watch");
@@ -105,7 +106,8 @@ async fn followers_keep_their_state_until_half_of_the_keys_are_back() {
 #[tokio::test]
 async fn followers_take_a_delete_a_restore_and_the_end_of_leased_keys() {
     let mut cluster = Cluster::start(1).await;
-    let (desk, client) = (Desk::new(&cluster), cluster.client());
+    let desk = Desk::new(&cluster);
+    let client = cluster.client();
     set_all(&client, "a", "old").await;
     desk.run("snapshot save backup").await.ok();
     set_all(&client, "b c d", "old").await;
@@ -242,7 +244,8 @@ async fn a_restarted_pull_keeps_its_files_until_half_are_back_or_it_is_forced() 
 #[tokio::test]
 async fn followers_that_were_away_notice_an_emptied_cluster_that_has_compacted_their_revision() {
     let mut cluster = Cluster::start(1).await;
-    let (desk, client) = (Desk::new(&cluster), cluster.client());
+    let desk = Desk::new(&cluster);
+    let client = cluster.client();
     set_all(&client, "a b c", "old").await;
     desk.run("pull app once").await.ok();
     watch_until(&desk, "", "switched").await;
@@ -290,7 +293,8 @@ async fn a_pull_records_the_id_of_a_new_cluster_that_has_the_same_keys() {
 #[tokio::test]
 async fn a_restarted_pull_takes_deletes_a_compaction_and_a_restore() {
     let mut cluster = Cluster::start(1).await;
-    let (desk, client) = (Desk::new(&cluster), cluster.client());
+    let desk = Desk::new(&cluster);
+    let client = cluster.client();
     set_all(&client, "a", "old").await;
     desk.run("snapshot save backup").await.ok();
 
@@ -360,7 +364,8 @@ async fn a_mirror_holds_back_only_the_deletes_of_lost_keys() {
     }
 
     let mut cluster = Cluster::start(1).await;
-    let (desk, client) = (Desk::new(&cluster), cluster.client());
+    let desk = Desk::new(&cluster);
+    let client = cluster.client();
     set_all(&client, "a", "old").await;
     desk.run("snapshot save backup").await.ok();
     set_all(&client, "b c d", "old").await;
@@ -412,7 +417,8 @@ async fn a_watch_that_holds_back_deletes_still_reports_those_in_a_compaction() {
 #[tokio::test]
 async fn a_pull_takes_another_prefix_but_not_the_parent_of_its_last_one() {
     let cluster = Cluster::start(1).await;
-    let (desk, client) = (Desk::new(&cluster), cluster.client());
+    let desk = Desk::new(&cluster);
+    let client = cluster.client();
     set_all(&client, "v1/a", "1").await;
     desk.run("pull app/v1 out").await.ok();
     set_all(&client, "v2/b", "2").await;

@@ -26,7 +26,8 @@ fn undo_command(ran: &Ran) -> &str {
 #[tokio::test]
 async fn a_large_push_is_one_revision_or_needs_split() {
     let cluster = Cluster::start(1).await;
-    let (desk, client) = (Desk::new(&cluster), cluster.client());
+    let desk = Desk::new(&cluster);
+    let client = cluster.client();
     (0..900).for_each(|number| desk.write(&format!("first/a{number}"), "1"));
     (0..200).for_each(|number| desk.write(&format!("second/b{number}"), "2"));
 
@@ -55,13 +56,15 @@ async fn a_large_push_is_one_revision_or_needs_split() {
 #[tokio::test]
 async fn a_prune_of_most_keys_needs_the_printed_command_and_its_undo_is_one_revision() {
     let cluster = Cluster::start(1).await;
-    let (desk, client) = (Desk::new(&cluster), cluster.client());
+    let desk = Desk::new(&cluster);
+    let client = cluster.client();
     (0..900).for_each(|number| desk.write(&format!("whole/routes/{number}"), "1"));
     for name in ["whole/main", "clone/main", "clone/routes/.git"] {
         desk.write(name, "1");
     }
     desk.run("push whole app/prod").await.ok();
-    let (before, keys) = (revision(&client).await, contents(&client).await);
+    let before = revision(&client).await;
+    let keys = contents(&client).await;
 
     desk.run("push clone app/ --prune").await.says(FAILED, "more than half of the 901");
     desk.run("push clone app/prod --prune --dry-run").await.says(FAILED, "900 --dry-run");
@@ -79,7 +82,8 @@ async fn a_prune_of_most_keys_needs_the_printed_command_and_its_undo_is_one_revi
 #[tokio::test]
 async fn a_folder_with_a_hidden_file_is_empty_on_purpose() {
     let cluster = Cluster::start(1).await;
-    let (desk, client) = (Desk::new(&cluster), cluster.client());
+    let desk = Desk::new(&cluster);
+    let client = cluster.client();
     for name in ["a", "b", "c", "flags/x", "flags/y"] {
         desk.write(&format!("whole/{name}"), "1");
     }
@@ -103,7 +107,8 @@ async fn the_printed_undo_keeps_to_low_limits_as_its_push_does() {
     let mut cluster = Cluster::empty();
     cluster.settings = "max-txn-ops: 8\nmax-request-bytes: 2000\n".to_owned();
     let cluster = cluster.grow(1).await;
-    let (desk, client) = (Desk::new(&cluster), cluster.client());
+    let desk = Desk::new(&cluster);
+    let client = cluster.client();
     (0..40).for_each(|number| desk.write(&format!("first/{number}"), "1".repeat(20 * number)));
     desk.write("second/a", "2");
     desk.run("push first app --split").await.ok();
@@ -117,7 +122,8 @@ async fn the_printed_undo_keeps_to_low_limits_as_its_push_does() {
 #[tokio::test]
 async fn a_prune_beyond_its_bound_is_refused_before_any_write() {
     let cluster = Cluster::start(1).await;
-    let (desk, client) = (Desk::new(&cluster), cluster.client());
+    let desk = Desk::new(&cluster);
+    let client = cluster.client();
     for key in ["app/a", "app/b", "app/.kept"] {
         client.set(key, "1").await.unwrap();
     }
@@ -149,14 +155,15 @@ async fn a_prune_beyond_its_bound_is_refused_before_any_write() {
 async fn the_printed_undo_works_for_any_prefix_and_user_and_shows_no_password() {
     let (cluster, addr) = auth::start(1, "").await;
     auth::enable(&addr).await;
-    let (desk, password) = (Desk::new(&cluster), auth::PASSWORD);
+    let desk = Desk::new(&cluster);
+    let password = auth::PASSWORD;
     let root = cluster.client().with_credentials(mokv_client::Credentials::new("root", password));
     desk.write("in/changed", "new");
     desk.write("in/created", "new");
     desk.write("the password", password);
 
-    let (variable, flag) =
-        (format!("MOKV_USER=alice:{password}"), format!("--user=alice:{password}"));
+    let variable = format!("MOKV_USER=alice:{password}");
+    let flag = format!("--user=alice:{password}");
     let typed = format!("MOKV_PASSWORD={password}");
     for (prefix, [before_push, options, before_undo]) in [
         ("app/it's $HOME `id` \\!*", ["", "--user alice --password-file 'the password'", ""]),
@@ -185,7 +192,8 @@ async fn the_printed_undo_works_for_any_prefix_and_user_and_shows_no_password() 
 /// Passes on the bytes of a connection. The first request with `lost` is applied, but gets no answer.
 async fn relay(mut near: TcpStream, addr: String, direct: Client, has_lost: Arc<AtomicBool>) {
     let Ok(mut far) = TcpStream::connect(addr).await else { return };
-    let ((mut requests, mut to_near), (mut answers, mut to_far)) = (near.split(), far.split());
+    let (mut requests, mut to_near) = near.split();
+    let (mut answers, mut to_far) = far.split();
     let mut bytes = vec![0; 1 << 16];
 
     let forward = async {
@@ -215,8 +223,9 @@ async fn the_printed_undo_covers_a_prune_whose_answer_was_lost() {
     client.set("app/old", "1").await.unwrap();
     desk.write("in/new", "lost");
 
-    let (addr, direct, has_lost) =
-        (cluster.nodes[0].rpc_addr.clone(), client.clone(), Arc::default());
+    let addr = cluster.nodes[0].rpc_addr.clone();
+    let direct = client.clone();
+    let has_lost = Arc::default();
     tokio::spawn(async move {
         while let Ok((near, _)) = listener.accept().await {
             tokio::spawn(relay(near, addr.clone(), direct.clone(), Arc::clone(&has_lost)));

@@ -25,7 +25,8 @@ impl Site {
     async fn start() -> Site {
         let (cluster, desk, listener) = start_behind_relay().await;
 
-        let (addr, (holds, held)) = (cluster.nodes[0].rpc_addr.clone(), mpsc::unbounded_channel());
+        let addr = cluster.nodes[0].rpc_addr.clone();
+        let (holds, held) = mpsc::unbounded_channel();
         tokio::spawn(async move {
             while let Ok((near, _)) = listener.accept().await {
                 tokio::spawn(relay(near, addr.clone(), holds.clone()));
@@ -54,7 +55,8 @@ async fn relay(
     holds: mpsc::UnboundedSender<oneshot::Sender<()>>,
 ) {
     let Ok(mut far) = TcpStream::connect(addr).await else { return };
-    let ((mut requests, mut to_near), (mut answers, mut to_far)) = (near.split(), far.split());
+    let (mut requests, mut to_near) = near.split();
+    let (mut answers, mut to_far) = far.split();
     let mut bytes = vec![0; 1 << 16];
 
     let forward = async {

@@ -72,7 +72,8 @@ async fn send(addr: &str, id: i64) {
         result => result,
     };
     let add_user = async || {
-        let (name, password) = (format!("user-{id}"), auth::PASSWORD.into());
+        let name = format!("user-{id}");
+        let password = auth::PASSWORD.into();
         let request = AuthUserAddRequest { name, password, ..Default::default() };
         once(call(addr, "", Method::UserAdd, request).await)
     };
@@ -96,7 +97,8 @@ fn assert_is_outage(error: &String) {
 
 /// Checks that a member has the old keys, and the effects of all three [`send`]s.
 async fn check(cluster: &Cluster, number: usize, acked: &BTreeMap<String, u64>) {
-    let (client, addr) = (client_of(cluster, number), &cluster.nodes[number].rpc_addr);
+    let client = client_of(cluster, number);
+    let addr = &cluster.nodes[number].rpc_addr;
     for id in 1..=3 {
         let user = AuthUserGetRequest { name: format!("user-{id}") };
         call::<()>(addr, "", Method::UserGet, user).await.expect("the user exists");
@@ -116,7 +118,8 @@ async fn record_cluster() {
     let release = env::var("RELEASE").expect("RELEASE names a commit");
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
-    let (acked, next) = (RefCell::new(BTreeMap::new()), Cell::new(0));
+    let acked = RefCell::new(BTreeMap::new());
+    let next = Cell::new(0);
 
     let clients = [leader, (leader + 1) % 3].map(|number| client_of(&cluster, number));
     let write = async |at: usize| loop {

@@ -107,10 +107,8 @@ pub(super) async fn write_shares(client: &Client, round: usize) {
 
 /// Makes three leases with a key each: one is renewed, one revoked, and one expires.
 pub(super) async fn write_leases(cluster: &Cluster, round: i64) {
-    let (client, mut leases) = (
-        client_of(cluster, 0),
-        LeaseClient::connect(url(cluster)).await.expect("the server serves"),
-    );
+    let client = client_of(cluster, 0);
+    let mut leases = LeaseClient::connect(url(cluster)).await.expect("the server serves");
     let [renewed, revoked, expiring] = [1, 2, 3].map(|number| 3 * round + number);
     for (id, ttl) in [(renewed, 3600), (revoked, 3600), (expiring, 2)] {
         leases.lease_grant(pb::LeaseGrantRequest { id, ttl }).await.expect("the id is new");

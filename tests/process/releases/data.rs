@@ -73,7 +73,8 @@ async fn a_released_import_keeps_a_key_that_one_revision_deleted_and_put() {
         let revision = client.set("b", "later").await.expect("the server takes writes");
         let history = [(compacted, present), (revision, keys_at(&client, revision).await)];
         let history = history.map(|(at, keys)| (at, keys.expect("it is not compacted"))).into();
-        let (listed, leases) = (list(&client).await, leases(&cluster).await);
+        let listed = list(&client).await;
+        let leases = leases(&cluster).await;
         let expected = Contents { revision, listed, history, leases, ..expected };
         compact(&cluster, compacted).await;
         compare(&cluster, &expected).await;
@@ -176,7 +177,8 @@ async fn unlock(cluster: &Cluster, expected: &Contents) {
 
 /// Checks that each candidate gets its lock in turn, with the key that it has.
 async fn pass_locks_on(cluster: &Cluster, expected: &Contents) {
-    let (client, addr) = (client_of(cluster, 0), &cluster.nodes[0].rpc_addr);
+    let client = client_of(cluster, 0);
+    let addr = &cluster.nodes[0].rpc_addr;
     for (name, queue) in &expected.locks {
         for (at, lease) in queue.iter().enumerate() {
             let key = locks::lock(addr, "", name, *lease).await.expect("the lease exists");
@@ -233,15 +235,20 @@ async fn start(cluster: &mut Cluster) -> Client {
 
 /// Returns a line for each key at `revision`, or `None` if that is compacted.
 async fn keys_at(client: &Client, revision: u64) -> Option<Vec<String>> {
-    let (key, range_end, revision) = ("\0".into(), "\0".into(), revision.cast_signed());
+    let key = "\0".into();
+    let range_end = "\0".into();
+    let revision = revision.cast_signed();
     let request = RangeRequest { key, range_end, revision, ..RangeRequest::default() };
     let pairs = match client.range(request).await {
         Err(error) if error.to_string().contains("compacted") => return None,
         response => response.expect("the server serves").kvs,
     };
     let lines = pairs.iter().map(|pair| {
-        let (key, value) = (pair.key.escape_ascii(), pair.value.escape_ascii());
-        let (at, created, version) = (pair.mod_revision, pair.create_revision, pair.version);
+        let key = pair.key.escape_ascii();
+        let value = pair.value.escape_ascii();
+        let at = pair.mod_revision;
+        let created = pair.create_revision;
+        let version = pair.version;
         format!("{key} = {value} at {at}, created at {created}, version {version}")
     });
     Some(lines.collect())
@@ -266,7 +273,9 @@ pub(super) async fn record(release: &str) {
     for (name, snapshots) in DIRECTORIES {
         let mut cluster = Cluster::start(1).await;
         let mut client = client_of(&cluster, 0);
-        let (mut revision, mut queues, mut reserved) = (0, BTreeMap::new(), Vec::new());
+        let mut revision = 0;
+        let mut queues = BTreeMap::new();
+        let mut reserved = Vec::new();
         if has_leases && release != FIRST_IMPORT {
             members::reserve(&cluster.nodes[0].rpc_addr).await;
             reserved = members::reserved(&cluster.nodes[0].rpc_addr).await;
@@ -305,7 +314,8 @@ pub(super) async fn record(release: &str) {
             revision = write_through_a_follower(&mut cluster).await;
         }
         let leases = if has_leases { leases(&cluster).await } else { Vec::new() };
-        let (has_users, locks) = (has_leases, queues);
+        let has_users = has_leases;
+        let locks = queues;
         let contents =
             Contents { revision, leases, has_users, locks, reserved, ..Contents::default() };
         write_expected(&cluster, contents, has_history).await;
@@ -357,7 +367,8 @@ fn pack(cluster: &Cluster, release: &str, name: &str) -> Command {
 /// Wins an election, and makes a queue: a holder, a key of etcd's client library, and a call that
 /// waits. Returns the name of the lock, the leases in its queue, and that call.
 async fn write_locks(cluster: &Cluster, name: String) -> (String, Vec<i64>, JoinHandle<()>) {
-    let (client, addr) = (client_of(cluster, 0), cluster.nodes[0].rpc_addr.clone());
+    let client = client_of(cluster, 0);
+    let addr = cluster.nodes[0].rpc_addr.clone();
     let grant = async || client.grant(Duration::from_hours(1)).await.expect("it serves").id;
     let queue @ [holder, library, waiter] = [grant().await, grant().await, grant().await];
     locks::campaign(&addr, &format!("election/{name}"), holder).await;
@@ -394,7 +405,8 @@ async fn write_keys(client: &Client, round: usize) -> u64 {
 async fn write_transactions(client: &Client, round: usize) -> u64 {
     let put = |key: &str| put(key, round.to_string().into());
     let delete = |prefix: &str| {
-        let (key, range_end) = (prefix.to_owned().into(), prefix_end(prefix.as_bytes()));
+        let key = prefix.to_owned().into();
+        let range_end = prefix_end(prefix.as_bytes());
         Request::RequestDeleteRange(DeleteRangeRequest { key, range_end, prev_kv: false })
     };
     let always = |requests| if_missing("missing", requests, vec![]);

@@ -55,7 +55,8 @@ async fn an_unfinalized_cluster_gets_quotas_with_its_first_new_leader_and_can_go
     cluster.start_node(new);
     cluster.wait_for_voters(&[0, new]).await;
 
-    let (client, addr) = (cluster.client(), cluster.nodes[new].rpc_addr.clone());
+    let client = cluster.client();
+    let addr = cluster.nodes[new].rpc_addr.clone();
     // The command would go on to the leader, and print the answer of the previous release.
     let quota = SetQuotaRequest { prefix: "a/".into(), quota_bytes: 1 << 20 };
     let set_quota = async || call::<()>(&addr, "", Method::SetQuota, quota.clone()).await;
@@ -79,7 +80,8 @@ async fn an_unfinalized_cluster_gets_quotas_with_its_first_new_leader_and_can_go
 #[tokio::test]
 async fn a_client_gets_the_backup_format_that_it_states_or_that_of_etcd() {
     let cluster = Cluster::start(1).await;
-    let (own, stated) = (("mokv-backup-format", "mokv"), |format| ("mokv-store-format", format));
+    let own = ("mokv-backup-format", "mokv");
+    let stated = |format| ("mokv-store-format", format);
     for (headers, expected) in [
         (&[][..], Ok(None)),
         (&[("user-agent", "tonic/0.14.2")], Ok(None)),

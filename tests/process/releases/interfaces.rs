@@ -120,7 +120,8 @@ fn is_accepted(words: &str) -> bool {
 
 /// Returns the path and type of each field that the commands print.
 fn json_fields(cluster: &Cluster) -> Lines {
-    let (node, input) = (&cluster.nodes[0], cluster.directory().join("transaction"));
+    let node = &cluster.nodes[0];
+    let input = cluster.directory().join("transaction");
     fs::write(&input, "\nput t v\nget k\ndel gone\n").expect("the directory is writable");
     let mut lines = Lines::new();
     for args in [
@@ -189,7 +190,8 @@ fn metrics(cluster: &Cluster) -> Lines {
 /// Returns the values that the chart's schema allows, with their choices.
 fn helm_values(schema: &str) -> Lines {
     let schema: Value = serde_json::from_str(schema).expect("the schema is JSON");
-    let (mut lines, mut pending) = (Lines::new(), vec![("helm ".to_owned(), &schema)]);
+    let mut lines = Lines::new();
+    let mut pending = vec![("helm ".to_owned(), &schema)];
     while let Some((path, node)) = pending.pop() {
         let target = node["$ref"].as_str().and_then(|to| schema.pointer(to.strip_prefix('#')?));
         pending.extend(target.map(|target| (path.clone(), target)));

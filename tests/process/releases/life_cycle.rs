@@ -144,7 +144,8 @@ async fn recorded_states_of_release_0_3_keep_their_data() {
 #[tokio::test]
 #[ignore = "needs a released executable; run `make upgrade`"]
 async fn each_state_of_a_release_is_upgraded_and_downgraded() {
-    let (release, only) = (PREVIOUS, env::var("ONLY").unwrap_or_default());
+    let release = PREVIOUS;
+    let only = env::var("ONLY").unwrap_or_default();
     let is_selected = |origin| State::VARIANTS.iter().any(|it| name(origin, *it).contains(&only));
     assert!(Origin::VARIANTS.iter().copied().any(is_selected), "ONLY={only} matches no state");
 
@@ -181,12 +182,14 @@ async fn each_state_of_a_release_is_upgraded_and_downgraded() {
 #[tokio::test]
 #[ignore = "writes the states of the commit RELEASE, whose executable is in RELEASES_DIR"]
 async fn record_states() {
-    let (release, all) = (&env::var("RELEASE").expect("RELEASE names a commit"), Site::new());
+    let release = &env::var("RELEASE").expect("RELEASE names a commit");
+    let all = Site::new();
     for &origin in Origin::VARIANTS.iter().filter(|it| !recorded(release, **it).is_empty()) {
         let cluster = produce::cluster(release, origin).await;
         for state in recorded(release, origin) {
             let site = produce::state(release, &cluster, state).await;
-            let (from, to) = (site.machine.path().display(), name(origin, state));
+            let from = site.machine.path().display();
+            let to = name(origin, state);
             shell(&all, &format!("mkdir {to}; cp -a --sparse=always '{from}'/?.etcd {to}"));
         }
     }
@@ -304,8 +307,9 @@ fn name(origin: Origin, state: State) -> String {
 }
 
 fn unpack(release: &str, origin: Origin, state: State) -> Site {
-    let (site, file, name) =
-        (Site::new(), fixtures().join(release).join(FILE), name(origin, state));
+    let site = Site::new();
+    let file = fixtures().join(release).join(FILE);
+    let name = name(origin, state);
     println!("{name} of {release}");
     shell(&site, &format!("tar --strip-components=1 -xozf '{}' {name}", file.display()));
     site

@@ -45,7 +45,8 @@ pub(super) async fn campaign(addr: &str, name: &str, lease: i64) {
 /// Returns the leases in a queue, with that of the holder first, and the revision of the store.
 pub(super) async fn queue(client: &Client, name: &str) -> (Vec<i64>, u64) {
     let key = Bytes::from(format!("{name}/"));
-    let (range_end, sort_target) = (prefix_end(&key), SortTarget::Create.into());
+    let range_end = prefix_end(&key);
+    let sort_target = SortTarget::Create.into();
     let request = RangeRequest { key, range_end, sort_target, ..RangeRequest::default() };
     let read = async || client.range(request.clone()).await;
     let response = poll::until("the cluster serves", READY_LIMIT, read).await;

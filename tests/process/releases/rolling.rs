@@ -101,7 +101,8 @@ async fn snapshots_are_transferred_to_and_from_a_release() {
         cluster.binary = sender;
         cluster.start_node(0);
         cluster.wait_until_ready().await;
-        let (client, mut keys) = (cluster.client(), 0u8);
+        let client = cluster.client();
+        let mut keys = 0u8;
         while count_snapshots(&cluster.nodes[0].data_dir) < 2 {
             client.set(keys.to_string(), vec![keys; 1 << 20]).await.expect("the put succeeds");
             keys += 1;
@@ -136,7 +137,8 @@ async fn under_load(
     steps: impl AsyncFnOnce(&Load, &mut Cluster, &Writers),
 ) -> (Cluster, Arc<Mutex<Ledger>>) {
     let mut cluster = Cluster::empty();
-    (cluster.binary, cluster.settings) = (released(), "bcrypt-cost: 4\n".into());
+    cluster.binary = released();
+    cluster.settings = "bcrypt-cost: 4\n".into();
     let mut cluster = cluster.grow(3).await;
 
     let load = Load::start(&cluster).await;
@@ -230,7 +232,8 @@ impl Load {
             alice.set_with_lease(key, "", lease.id).await.expect("the lease exists");
             lease
         };
-        let (idle, mut renewed) = (grant(LONG_TTL, "idle").await.id, Vec::new());
+        let idle = grant(LONG_TTL, "idle").await.id;
+        let mut renewed = Vec::new();
         for number in 0..=HOLDER {
             renewed.push(alice.keep_alive(grant(SHORT_TTL, &number.to_string()).await));
         }
@@ -280,7 +283,8 @@ impl Load {
     }
 
     async fn add_user(&self, number: usize) {
-        let (addr, name) = (&self.addrs[0], format!("user-{number}"));
+        let addr = &self.addrs[0];
+        let name = format!("user-{number}");
         let user =
             AuthUserAddRequest { name, password: auth::PASSWORD.into(), ..Default::default() };
         let root = auth::login(addr, "root").await;
@@ -331,7 +335,8 @@ impl Load {
         let key = format!("{LEASED}last");
         self.alice.set(&key, "").await.expect("the cluster serves");
         let last = self.alice.delete(key).await.expect("the cluster serves").revision;
-        let (key, range_end) = (LEASED.into(), prefix_end(LEASED.as_bytes()));
+        let key = LEASED.into();
+        let range_end = prefix_end(LEASED.as_bytes());
         let all = WatchCreateRequest { key, range_end, start_revision: 1, ..Default::default() };
         let mut watch = self.alice.watch(all).await.expect("the cluster serves");
         let mut revisions = BTreeSet::new();

@@ -92,7 +92,8 @@ async fn a_restore_replaces_a_released_member_whatever_the_times_of_the_files() 
 async fn a_restore_beside_an_upgraded_member_is_refused_in_a_copy_without_times() {
     let mut site = unpack("taken-over");
     "abc".chars().for_each(|name| site.start(name, "abc", ""));
-    let (dir, original) = (site.dir('a'), site.machine.path().join("original"));
+    let dir = site.dir('a');
+    let original = site.machine.path().join("original");
     poll::until("the end of the log is marked", READY_LIMIT, async || {
         ensure(dir.join("log-end").exists(), String::new())
     })

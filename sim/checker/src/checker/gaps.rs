@@ -79,7 +79,8 @@ fn lost_writes(history: &History, log: &Log, moments: &Moments) -> Lost {
         let effect = effect(&operation.call);
         let is_delete = effect.is_some_and(|(_, after)| after.is_none());
         if operation.may_have_written() && log.revision_of(id).is_none() {
-            let (floor, called_us) = (moments.floors[id], operation.invoked_us);
+            let floor = moments.floors[id];
+            let called_us = operation.invoked_us;
             let write = LostWrite { number, floor, called_us, is_delete };
             lost.entry(effect.map(|(key, _)| key)).or_default().push(write);
             number += 1;
@@ -106,7 +107,8 @@ fn fitting_writes(
         };
         let before = (*key, log.last_write(*key, gap).unwrap_or_default());
         let held_until = |until: &BTreeMap<_, _>| until.get(&before).is_some_and(|at| *at >= gap);
-        let (has_value, is_absent) = (held_until(&held.present), held_until(&held.absent));
+        let has_value = held_until(&held.present);
+        let is_absent = held_until(&held.absent);
         // A delete needs a value: that of the last known write, or of a lost one.
         let is_lost_set = |write: &LostWrite| !write.is_delete && write.floor < gap;
         let may_exist = log.is_set_before(*key, gap) || writes.iter().any(is_lost_set);

@@ -319,14 +319,16 @@ impl LinkedList {
     }
 
     fn lift(&mut self, at: usize) {
-        let (previous, next) = (self.previous[at], self.next[at]);
+        let previous = self.previous[at];
+        let next = self.next[at];
         self.next[previous] = next;
         self.previous[next] = previous;
         self.is_lifted[at] = true;
     }
 
     fn put_back(&mut self, at: usize) {
-        let (previous, next) = (self.previous[at], self.next[at]);
+        let previous = self.previous[at];
+        let next = self.next[at];
         self.next[previous] = at;
         self.previous[next] = at;
         self.is_lifted[at] = false;

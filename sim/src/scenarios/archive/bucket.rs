@@ -79,7 +79,8 @@ impl Bucket for Connection {
     }
 
     fn list(&self, folder: &str, after: &str, each: &mut dyn FnMut(&str, u64)) -> io::Result<()> {
-        let (prefix, mut after) = (format!("{folder}/"), Some(format!("{folder}/{after}")));
+        let prefix = format!("{folder}/");
+        let mut after = Some(format!("{folder}/{after}"));
         while let Some(last) = after.take() {
             self.call(|model| {
                 let rest = model.objects.range(last + "\0"..);
@@ -100,7 +101,8 @@ impl Bucket for Connection {
     }
 
     fn read_each(&self, wanted: &[(String, Option<Range<u64>>)]) -> Vec<io::Result<Bytes>> {
-        let (is_up, model) = (self.wait().is_ok(), self.0.model());
+        let is_up = self.wait().is_ok();
+        let model = self.0.model();
         let read = |(name, range): &(String, Option<Range<u64>>)| {
             is_up.ok_or(ErrorKind::TimedOut)?;
             let bytes = model.objects.get(name).ok_or(ErrorKind::NotFound)?;

@@ -62,7 +62,8 @@ fn compare(
     point: &Point,
     is_meant: impl Fn(&History) -> bool,
 ) -> Result<(), Refusal> {
-    let (state, model) = (Some(restore(catalog, point)?), world.model());
+    let state = Some(restore(catalog, point)?);
+    let model = world.model();
     let is_real =
         model.histories.iter().any(|it| is_meant(it) && it.state(point.revision) == state);
     assert!(is_real, "exact restore: the source never had the keys of {point:?}");
@@ -114,7 +115,8 @@ pub(super) fn moments(world: &World, step: usize) {
         };
         // No reader can notice a clock that is wrong by seconds.
         let is_exact = point.doubt.is_none() && plan.shift_ms.is_multiple_of(YEAR_MS);
-        let (from_ms, to_ms) = (time_ms - TOLERANCE_MS, time_ms + TOLERANCE_MS);
+        let from_ms = time_ms - TOLERANCE_MS;
+        let to_ms = time_ms + TOLERANCE_MS;
         let had_it = |it: &History| {
             let revisions = it.revision_at(from_ms)..=it.revision_at(time_ms);
             it.began_ms <= to_ms && from_ms <= it.ended_ms && revisions.contains(&point.revision)
@@ -130,8 +132,9 @@ pub(super) fn moments(world: &World, step: usize) {
 
 /// Returns the revisions in the objects of a timeline, without the help of a catalog.
 fn logged(model: &Model, timeline: u32) -> BTreeSet<u64> {
-    let (folder, mut changes, mut holes) =
-        (format!("timeline-{timeline}/log/"), BTreeSet::new(), BTreeSet::new());
+    let folder = format!("timeline-{timeline}/log/");
+    let mut changes = BTreeSet::new();
+    let mut holes = BTreeSet::new();
     for (_, bytes) in model.objects.iter().filter(|it| it.0.starts_with(&folder)) {
         let mut rest = bytes.clone();
         while !rest.is_empty() {
@@ -149,10 +152,11 @@ fn stored_revisions(world: &World) {
     let reader = status(world, User::Checker);
     let offered = revisions(&reader);
     for mut catalog in reader.catalogs {
-        let (model, number) = (world.model(), catalog.timeline.number);
+        let model = world.model();
+        let number = catalog.timeline.number;
         let sources = model.histories.iter().filter(|it| it.cluster == catalog.cluster());
-        let (is_whole, logged) =
-            (sources.count() == 1 && model.lost_ms == 0, logged(&model, number));
+        let is_whole = sources.count() == 1 && model.lost_ms == 0;
+        let logged = logged(&model, number);
         drop(model);
         let bases = BTreeSet::from_iter(catalog.bases.iter().map(|it| it.revision));
         for &base in &bases {
@@ -263,7 +267,8 @@ pub(super) fn deletion(world: &World, user: User, delete: impl FnOnce()) {
     }
     keeps_last_states(model, user, &last_before, &last_after);
 
-    let (before, after) = (revisions(&reader), revisions(&rest));
+    let before = revisions(&reader);
+    let after = revisions(&rest);
     assert!(before.is_empty() || !after.is_empty(), "retention: nothing is left");
     // An error of seconds in the wall clock can coincide with that of the steady clock after a restart.
     let error_ms = model.plan.shift_ms % YEAR_MS;

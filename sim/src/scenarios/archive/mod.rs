@@ -130,7 +130,8 @@ impl Model {
     /// Lets the source or the bucket do something.
     fn disturb(&mut self) {
         let Model { plan, now_ms, production, .. } = *self;
-        let (source, prng) = (&mut self.histories[production], &mut self.prng);
+        let source = &mut self.histories[production];
+        let prng = &mut self.prng;
         match prng.below(3000) {
             0 => self.idle_until_ms = now_ms + prng.below(2 * RETENTION_MS),
             1 => self.down_until_ms = now_ms + prng.below(RETENTION_MS / 2),
@@ -263,8 +264,10 @@ impl World {
     }
 
     fn step(&self) {
-        let (number, elapsed_ms) = (self.below(2) as usize, 1 + self.below(100));
-        let (mut process, mut model) = (self.0.1[number].try_lock().ok(), self.model());
+        let number = self.below(2) as usize;
+        let elapsed_ms = 1 + self.below(100);
+        let mut process = self.0.1[number].try_lock().ok();
+        let mut model = self.model();
         model.now_ms += elapsed_ms;
         model.end_outage();
         if !model.is_calm {
@@ -337,8 +340,11 @@ impl World {
         self.run_until(START_MS + FAULTS_MS);
         checks::moments(self, 3);
         let mut model = self.model();
-        (model.is_calm, model.capacity, model.shifts_ms) = (true, None, [0; 2]);
-        let (plan, end_ms) = (model.plan, model.now_ms + 100_000);
+        model.is_calm = true;
+        model.capacity = None;
+        model.shifts_ms = [0; 2];
+        let plan = model.plan;
+        let end_ms = model.now_ms + 100_000;
         model.trace(format_args!("the faults end"));
         drop(model);
         self.run_until(end_ms);
@@ -364,7 +370,8 @@ impl World {
 #[test]
 fn offered_moments_restore_exactly_and_the_retention_holds() {
     let [one, count] = ["SEED", "SEEDS"].map(|name| std::env::var(name).ok()?.parse::<u64>().ok());
-    let (mut seen, mut failed) = (BTreeSet::new(), Vec::new());
+    let mut seen = BTreeSet::new();
+    let mut failed = Vec::new();
     let seeds = BTreeSet::from_iter((0..count.unwrap_or(SEEDS)).chain(RARE_SEEDS));
     for seed in one.map_or(seeds, |seed| [seed].into()) {
         let world = World::new(seed, one.is_some());

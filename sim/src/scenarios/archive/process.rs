@@ -119,8 +119,10 @@ impl Process {
         action: Option<(Action, Option<usize>)>,
     ) {
         let (archiver, _) = self.archiver.as_mut().expect("it runs");
-        let (now, present) = (model.now(number), self.drill.unwrap_or(model.production));
-        let (source, kind) = (&model.histories[present], model.plan.kind);
+        let now = model.now(number);
+        let present = self.drill.unwrap_or(model.production);
+        let source = &model.histories[present];
+        let kind = model.plan.kind;
         let is_down = model.outage.is_some() && self.drill.is_none();
         match (action, &mut self.watch) {
             (Some((Action::Watch(_), _)), _) | (None, Some(_)) if is_down => {
@@ -128,7 +130,8 @@ impl Process {
                 archiver.closed(now, false);
             }
             (Some((Action::Watch(from), _)), _) => {
-                let (cluster, revision) = (source.cluster, source.last());
+                let cluster = source.cluster;
+                let revision = source.last();
                 archiver
                     .opened(now, Source { cluster, revision, has_random_id: kind == Kind::Mokv });
                 self.watch = Some((present, from.unwrap_or(revision + 1)));
@@ -138,7 +141,8 @@ impl Process {
                 self.backup = (watched == Some(present) && !is_down).then(|| source.backup(kind));
                 let base = self.backup.as_ref().map(|bytes| {
                     let found = inspect(Cursor::new(bytes)).expect("it is intact");
-                    let (revision, compacted) = (found.revision, found.compacted);
+                    let revision = found.revision;
+                    let compacted = found.compacted;
                     Base { revision, compacted, time_ms: now.wall_ms, ..Base::default() }
                 });
                 archiver.downloaded(now, base);

@@ -28,7 +28,8 @@ pub(super) struct History {
 impl History {
     /// Begins with a key that no later revision changes.
     pub(super) fn new(began_ms: u64) -> History {
-        let (key, value) = ("origin".into(), began_ms.to_string().into());
+        let key = "origin".into();
+        let value = began_ms.to_string().into();
         let origin =
             KeyValue { key, value, create_revision: 2, mod_revision: 2, version: 1, lease: 0 };
         let revisions = vec![(0, vec![]), (0, vec![]), (began_ms, vec![origin])];
@@ -66,7 +67,8 @@ impl History {
 
     /// Commits a revision with puts and deletes. `value_bytes` can fill a segment.
     pub(super) fn write(&mut self, now_ms: u64, value_bytes: usize, prng: &mut Prng) {
-        let (revision, first) = (self.last() as i64 + 1, prng.below(6));
+        let revision = self.last() as i64 + 1;
+        let first = prng.below(6);
         let events = (0..=prng.below(3)).map(|number| {
             let key = Bytes::from(format!("k{}", (first + number) % 6));
             let old = self.revisions.iter().flat_map(|it| &it.1).rfind(|it| it.key == key);

@@ -64,10 +64,12 @@ impl Bucket for Memory {
 
 /// Returns the segment that an archiver stores for one event, with a probe before and after it.
 pub(crate) fn segment_of(event: KeyValue, time_ms: u64) -> Segment {
-    let (revision, mut head) = (event.mod_revision.cast_unsigned(), Head::default());
+    let revision = event.mod_revision.cast_unsigned();
+    let mut head = Head::default();
     [head.extent.start, head.extent.end] =
         [revision, revision + 1].map(|revision| Position { revision, idle: 0 });
-    (head.cluster, head.steady_ms) = (1, revision * 1000);
+    head.cluster = 1;
+    head.steady_ms = revision * 1000;
     let probe = |revision, sent_ms| Probe { revision, sent_ms, answered_ms: sent_ms + 1 };
     let probes = vec![probe(revision - 1, time_ms - 100), probe(revision, time_ms + 150)];
     let changes = vec![Change { time_ms, is_late: false, encoded: Events::from_iter([event]).0 }];

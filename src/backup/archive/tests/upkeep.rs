@@ -102,7 +102,8 @@ fn only_the_operator_deletes_a_last_state_and_exactly_when_it_is_reported() {
         [(1, 40..=41, false), (1, 40..=200, true), (2, 10..=200, true)]
     {
         let (_, both) = locked();
-        let (lost, other) = (&both[number - 1], &both[2 - number]);
+        let lost = &both[number - 1];
+        let other = &both[2 - number];
         extend(lost, 20, 20..=35, 30);
         extend(other, *other_seconds.start(), other_seconds, 30);
 
@@ -234,7 +235,8 @@ fn an_overlap_ends_once_either_timeline_has_been_silent_for_its_retention() {
         assert!(open().locate(None).is_err_and(|it| matches!(it.reason, Reason::Overlap(1))));
 
         extend(&both[living], 10, 42..=45, 5);
-        let (reader, number) = (open(), both[living].number);
+        let reader = open();
+        let number = both[living].number;
         assert!(reader.locate(None).is_ok_and(|it| (it.timeline, it.revision) == (number, 45)));
         assert_eq!(reader.age().map(|it| it.0), Some(number));
         assert!(reader.outlasted(&reader.catalogs[living]).is_some());
@@ -324,7 +326,8 @@ fn the_advice_passes_over_an_empty_cluster_but_not_over_a_restored_one() {
 
 #[test]
 fn the_latest_restore_and_routine_merges_scan_no_old_delete_markers() {
-    let ((bucket, [routine, whole]), mut from) = (locked(), Position::default());
+    let (bucket, [routine, whole]) = locked();
+    let mut from = Position::default();
     for second in (10..220).step_by(3) {
         for timeline in [&routine, &whole] {
             extend(timeline, 10, second..=second + 2, 1000);
@@ -342,7 +345,8 @@ fn the_latest_restore_and_routine_merges_scan_no_old_delete_markers() {
 
 #[test]
 fn merging_goes_on_while_deletes_are_refused_and_deletes_the_parts_later() {
-    let ((bucket, [timeline, _]), mut from) = (locked(), Position::default());
+    let (bucket, [timeline, _]) = locked();
+    let mut from = Position::default();
     bucket.refuses_deletes.store(true, Relaxed);
     for seconds in [10..=18, 19..=26, 27..=34] {
         extend(&timeline, 10, seconds, 1000);
@@ -379,7 +383,8 @@ fn a_seam_joins_a_base_without_a_log_to_the_log_of_an_earlier_or_later_era() {
             segment.head.extent.era = log_era;
             timeline.store(&segment, None).expect("it is up");
         }
-        let (time_ms, steady_ms) = (10_000, 10_000);
+        let time_ms = 10_000;
+        let steady_ms = 10_000;
         let base = Base { revision: 10, era: base_era, time_ms, steady_ms, ..Base::default() };
         timeline.write_base(&base, &b"a backup"[..]).expect("it is up");
         let mut catalog = read(&timeline);

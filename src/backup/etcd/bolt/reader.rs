@@ -26,7 +26,8 @@ pub(crate) fn is_bolt(file: &mut (impl Read + Seek)) -> bool {
         let mut found = [0; 4];
         read_at(file, offset, &mut found).is_ok() && found == expected
     };
-    let (magic, at) = (MAGIC.to_le_bytes(), HEADER_BYTES as u64);
+    let magic = MAGIC.to_le_bytes();
+    let at = HEADER_BYTES as u64;
     // A value in a backup of mökv may look like the second page. Such a file has no zeros at 4.
     has(at, magic) || has(4, [0; 4]) && PAGE_SIZES.iter().any(|page| has(page + at, magic))
 }
@@ -110,7 +111,8 @@ impl<R: Read + Seek> Bolt<R> {
                 Target::Bucket(header) if header.len() >= HEADER_BYTES => header,
                 _ => return Err(Error::Page(page, "has an invalid bucket")),
             };
-            let (inline, mut cursor) = (header.split_off(HEADER_BYTES), Cursor::new());
+            let inline = header.split_off(HEADER_BYTES);
+            let mut cursor = Cursor::new();
             match header.get_u64_le() {
                 0 => cursor.path.push(Node::parse(page, &inline)?),
                 root => self.descend(&mut cursor, root)?,
@@ -169,7 +171,8 @@ impl<R: Read + Seek> Bolt<R> {
         }
         let mut bytes = vec![0; page_bytes as usize];
         read_at(&mut self.file, page * page_bytes, &mut bytes)?;
-        let (id, node_pages) = ((&bytes[..]).get_u64_le(), (&bytes[12..]).get_u32_le());
+        let id = (&bytes[..]).get_u64_le();
+        let node_pages = (&bytes[12..]).get_u32_le();
         let node_pages = u64::from(node_pages) + 1;
         if id != page || node_pages > pages - page {
             return Err(Error::Page(page, "has an invalid header"));
@@ -209,7 +212,8 @@ impl Node {
 /// Splits a node. bbolt writes keys and values without gaps, directly after the elements.
 fn elements(node: &Bytes) -> Option<Vec<(Bytes, Target)>> {
     let mut header = node.get(size_of::<u64>()..HEADER_BYTES)?;
-    let (kind, count) = (header.get_u16_le(), usize::from(header.get_u16_le()));
+    let kind = header.get_u16_le();
+    let count = usize::from(header.get_u16_le());
     if kind != LEAF && (kind != BRANCH || count == 0) {
         return None;
     }
@@ -280,7 +284,8 @@ mod tests {
 
     /// Returns a node of keys with their children, or with their values if it is a leaf.
     fn node(id: u64, kind: u16, elements: &[(&str, u64)]) -> Vec<u8> {
-        let (mut page, mut data) = (id.to_le_bytes().to_vec(), Vec::new());
+        let mut page = id.to_le_bytes().to_vec();
+        let mut data = Vec::new();
         page.put_u16_le(kind);
         page.put_u16_le(elements.len() as u16);
         page.put_u32_le(0);

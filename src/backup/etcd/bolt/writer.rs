@@ -81,7 +81,8 @@ impl BoltWriter {
         let mut level = std::mem::take(&mut self.leaves);
         while level.len() > 1 {
             // bbolt cannot delete below a branch with one child, so the children are divided evenly.
-            let (len, count) = (level.len(), level.len().div_ceil(MAX_CHILDREN));
+            let len = level.len();
+            let count = level.len().div_ceil(MAX_CHILDREN);
             let children = |at: usize| &level[at * len / count..(at + 1) * len / count];
             level = Vec::from_fn(count, |at| self.write_branch(children(at)));
         }
@@ -120,7 +121,8 @@ impl BoltWriter {
 
     /// Returns the first key of the node, and its page.
     fn write(&mut self, kind: u16, node: Node) -> (Vec<u8>, u64) {
-        let (page, pages) = (self.pages, node.len_bytes().div_ceil(PAGE_BYTES));
+        let page = self.pages;
+        let pages = node.len_bytes().div_ceil(PAGE_BYTES);
         self.pages += pages as u64;
         let Some(out) = &mut self.out else { return (node.first_key, page) };
         assert!(node.data.len() == node.data_bytes, "a value has its announced length");

@@ -95,7 +95,8 @@ pub(super) fn for_roles(
     policy: &Policy,
     present: &BTreeMap<String, Vec<Permission>>,
 ) -> (Vec<Change>, Vec<Change>) {
-    let (mut grants, mut revocations) = (Vec::new(), Vec::new());
+    let mut grants = Vec::new();
+    let mut revocations = Vec::new();
     for (role, wanted) in &policy.roles {
         if !present.contains_key(role) {
             grants.push(Change::AddRole { role: role.clone() });
@@ -168,7 +169,8 @@ mod tests {
 
     #[test]
     fn a_file_must_say_whether_access_control_stays_off() {
-        let (off, on) = (Present::default(), Present { is_enabled: true, ..Present::default() });
+        let off = Present::default();
+        let on = Present { is_enabled: true, ..Present::default() };
         assert!(lines("users: {ann: }", &off).unwrap_err().contains("add `enabled: true`"));
         assert_eq!(lines("users: {ann: }", &on).unwrap(), ["user ann: add"]);
         assert_eq!(lines("enabled: false\nusers: {ann: }", &off).unwrap(), ["user ann: add"]);

@@ -370,7 +370,8 @@ fn print_permissions(
     read_roles: impl AsyncFnOnce(&Client) -> Result<Vec<String>, Error>,
 ) -> Result<(), CliError> {
     args.run(|client| async move {
-        let (mut rows, mut objects) = (Vec::new(), Vec::new());
+        let mut rows = Vec::new();
+        let mut objects = Vec::new();
         for role in read_roles(&client).await? {
             // The role root has all keys, and need not exist.
             let permissions = if role == ROOT {

@@ -72,7 +72,8 @@ impl Workload {
 impl Load {
     pub(super) fn new(prefix: String, keys: u64, value_bytes: usize, max_bytes: u64) -> Load {
         let (random, began, begun_calls, answered, stop, stopping) = Default::default();
-        let (value, left_bytes) = (vec![b'v'; value_bytes].into(), max_bytes.into());
+        let value = vec![b'v'; value_bytes].into();
+        let left_bytes = max_bytes.into();
         Load {
             prefix,
             keys,
@@ -110,7 +111,8 @@ impl Load {
     pub(super) async fn fill(self: &Arc<Self>, client: &Client) {
         let tasks = (FILLERS.1 / self.put_bytes()).clamp(1, FILLERS.0);
         let fill = |first| {
-            let (load, client) = (Arc::clone(self), client.clone());
+            let load = Arc::clone(self);
+            let client = client.clone();
             async move {
                 for key in (first..load.keys).step_by(tasks as usize) {
                     match load.call(&client, key, true).await {
@@ -135,14 +137,18 @@ impl Load {
     ) -> Tally {
         // Connecting and logging in are not measured. If they fail, the calls report that.
         let _ = client.space().await;
-        let (tally, all) = (Rc::<RefCell<Tally>>::default(), LocalSet::new());
+        let tally = Rc::<RefCell<Tally>>::default();
+        let all = LocalSet::new();
         for _ in 0..tasks {
-            let (load, client, tally) = (Arc::clone(&self), client.clone(), Rc::clone(&tally));
+            let load = Arc::clone(&self);
+            let client = client.clone();
+            let tally = Rc::clone(&tally);
             all.spawn_local(async move {
                 let began = *load.began.get_or_init(Instant::now);
                 let end = began + duration;
                 loop {
-                    let (number, now) = (load.begun_calls.fetch_add(1, Relaxed), Instant::now());
+                    let number = load.begun_calls.fetch_add(1, Relaxed);
+                    let now = Instant::now();
                     let mut from = rate.map_or(now, |it| began + Duration::from_secs(number) / it);
                     if from > now {
                         load.stopping.run_until_cancelled(sleep_until(from.min(end))).await;
@@ -210,7 +216,8 @@ impl Tally {
 
     pub(super) fn plus(mut self, other: Tally) -> Tally {
         self.latencies.merge(&other.latencies).expect("all have one configuration");
-        let (errors, elapsed) = (self.errors + other.errors, self.elapsed.max(other.elapsed));
+        let errors = self.errors + other.errors;
+        let elapsed = self.elapsed.max(other.elapsed);
         Tally { latencies: self.latencies, errors, error: self.error.or(other.error), elapsed }
     }
 

@@ -133,7 +133,8 @@ pub(crate) fn run(args: &BenchArgs) -> Result<(), CliError> {
         let load = Arc::new(Load::new(prefix.clone(), args.keys, args.value_size, free_bytes / 2));
         let needed_bytes = load.put_bytes() * if args.workload.reads() { args.keys } else { 1 };
         if needed_bytes > free_bytes / 2 {
-            let (needed, free) = (HumanBytes(needed_bytes), HumanBytes(free_bytes));
+            let needed = HumanBytes(needed_bytes);
+let free = HumanBytes(free_bytes);
             return Err(failed!("the keys need {needed}, which is over half of the free {free}; lower --keys or --value-size"));
         }
         if !args.yes && has_keys(&client).await? {
@@ -193,7 +194,8 @@ impl Run<'_> {
         let threads = threads.unwrap_or((cores / 2).clamp(1, 8)).min(concurrency);
         let mut running = JoinSet::new();
         for thread in 0..threads {
-            let (load, connector) = (Arc::clone(&self.load), self.connector.clone());
+            let load = Arc::clone(&self.load);
+            let connector = self.connector.clone();
             let tasks = (concurrency + thread) / threads;
             running.spawn_blocking(move || {
                 connector
@@ -206,12 +208,14 @@ impl Run<'_> {
 
     /// Shows the progress of `work`, and stops the load once half of the free space is used.
     async fn watch<T>(&self, stage: &str, work: impl Future<Output = T>) -> T {
-        let (bar, began) = (ProgressBar::new_spinner(), Instant::now());
+        let bar = ProgressBar::new_spinner();
+        let began = Instant::now();
         let show = async {
             loop {
                 let before = self.load.answered();
                 tokio::time::sleep(INTERVAL).await;
-                let (seconds, calls) = (began.elapsed().as_secs(), self.load.answered() - before);
+                let seconds = began.elapsed().as_secs();
+                let calls = self.load.answered() - before;
                 let line = format!("mokv: {stage}: {seconds} s, {calls} calls a second");
                 if io::stderr().is_terminal() { bar.set_message(line) } else { tell(&line) }
             }
@@ -264,7 +268,8 @@ impl Run<'_> {
         };
         let latencies = [0.5, 0.9, 0.99, 0.999, 1.0].map(|share| tally.latency_ms(share));
         let [p50_ms, p90_ms, p99_ms, p999_ms, max_ms] = latencies;
-        let (errors, seconds) = (tally.errors, tally.elapsed.as_millis().max(1) as f64 / 1e3);
+        let errors = tally.errors;
+        let seconds = tally.elapsed.as_millis().max(1) as f64 / 1e3;
         let report = Report {
             workload: self.args.workload,
             calls: tally.successes() + errors,
@@ -280,7 +285,8 @@ impl Run<'_> {
         };
         let [p50, p90, p99, p999, max] =
             latencies.map(|ms| ms.map_or("-".to_owned(), |ms| format!("{ms:.2} ms")));
-        let (calls, rate) = (report.calls.to_string(), report.calls_per_second.to_string());
+        let calls = report.calls.to_string();
+        let rate = report.calls_per_second.to_string();
         let row = [calls, errors.to_string(), rate, p50, p90, p99, p999, max];
         let header = ["CALLS", "ERRORS", "CALLS/S", "P50", "P90", "P99", "P99.9", "MAX"];
         let format = self.args.client.output.unwrap_or(Format::Table);

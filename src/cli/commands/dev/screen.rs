@@ -73,7 +73,9 @@ impl Screen {
     pub(super) fn ended(&mut self, node: usize, how: &str, pause: Duration) {
         let line = &mut self.nodes[node];
         line.since = Instant::now();
-        let (name, log, seconds) = (&line.name, &line.log, pause.as_secs_f64());
+        let name = &line.name;
+        let log = &line.log;
+        let seconds = pause.as_secs_f64();
         say(
             &self.lines,
             &format!("{name} {how}; starting it again in {seconds:.1} s (log: {log})"),

@@ -109,7 +109,8 @@ impl Write for Entry {
 
 impl Line<i64> {
     pub(in crate::cli::commands) fn new(pair: &KeyValue, expiry: Option<Expiry>) -> Line<i64> {
-        let ((key, key_encoding), (value, encoding)) = (encode(&pair.key), encode(&pair.value));
+        let (key, key_encoding) = encode(&pair.key);
+        let (value, encoding) = encode(&pair.value);
         Line {
             key,
             key_encoding: (key_encoding != Encoding::Utf8).then_some(key_encoding),
@@ -170,7 +171,8 @@ impl<'a> Pairs<'a> {
 
     /// Returns `None` for a comment, and for the start of a response, whose first field it takes.
     fn read_line(&mut self) -> Result<Option<Entry>, String> {
-        let (mut line, number) = (Vec::new(), self.input.line);
+        let mut line = Vec::new();
+        let number = self.input.line;
         if self.input.take_mark(b'{')? {
             self.input.skip_space()?;
             let name = self.input.take_start_of(&etcdctl::FIRST_FIELDS)?;

@@ -131,7 +131,8 @@ pub(crate) fn import(args: &ImportArgs) -> Result<(), CliError> {
     let is_stdin = args.file == Path::new("-");
     let path = if is_stdin { Path::new("stdin") } else { &args.file };
     let wrong = |problem: String| about(path, problem);
-    let (mut count, mut largest) = (None, Entry::default());
+    let mut count = None;
+    let mut largest = Entry::default();
     let input: Box<dyn Read + Send> = if is_stdin {
         check_stdin()?;
         Box::new(io::stdin())
@@ -185,7 +186,8 @@ fn read_batches(
 ) -> impl Stream<Item = Result<Vec<Entry>, String>> {
     let (sender, mut receiver) = mpsc::channel(READ_AHEAD);
     thread::spawn(move || {
-        let (pairs, problem) = (RefCell::new(Pairs::new(input)), Cell::new(None));
+        let pairs = RefCell::new(Pairs::new(input));
+        let problem = Cell::new(None);
         let next = || pairs.borrow_mut().next()?.map_err(|it| problem.set(Some(it))).ok();
         let mut batches = batches(iter::from_fn(next).fuse());
         loop {
@@ -384,7 +386,8 @@ async fn check_size(client: &Client, entry: Entry, if_absent: bool) -> Result<()
     }
     tried.map(drop).inspect_err(|error| {
         if is_too_large(error) {
-            let (key, bytes) = (shown(&entry.key), entry.value.len());
+            let key = shown(&entry.key);
+            let bytes = entry.value.len();
             let limit = "its request must fit the servers' max-request-bytes";
             note!("the value of {key} has {bytes} bytes; {limit}");
         }

@@ -124,11 +124,14 @@ impl PullArgs {
     /// Refuses what an unset variable leaves of `app/$ENV`: each file would move into a folder, beside the
     /// files of all other environments.
     fn check_prefix(&self, last: &Record) -> Result<(), CliError> {
-        let (last, own) = (&last.prefix.0, &self.prefix.0);
+        let last = &last.prefix.0;
+        let own = &self.prefix.0;
         if last == own || !last.starts_with(own) {
             return Ok(());
         }
-        let (dir, last, own) = (shown(&self.dir), quote(last), quote(own));
+        let dir = shown(&self.dir);
+        let last = quote(last);
+        let own = quote(own);
         let error = usage!("{dir} has the keys below {last}, and {own} is a parent of that");
         Err(error.advising(format!("if no variable is unset, run {}", self.with_flag("force"))))
     }

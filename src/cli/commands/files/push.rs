@@ -302,7 +302,8 @@ impl Push<'_> {
 
         let first = shown(keys.first().expect("an excess has keys"));
         let effect = if self.done.borrow().is_empty() { ", so nothing was written" } else { "" };
-        let (count, push) = (keys.len(), self.args.command(Some(keys.len())));
+        let count = keys.len();
+        let push = self.args.command(Some(keys.len()));
         let advice =
             format!("check the directory and the prefix, and if they are right, run `{push}`");
         Err(failed!("--prune would delete {count} keys, such as {first}, and {reason}{effect}")

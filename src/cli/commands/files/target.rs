@@ -169,7 +169,8 @@ impl Target {
     /// Returns the group that someone has given to the directory that the next state replaces: a prepared one, or the
     /// present state. A service in that group could otherwise read nothing.
     fn wanted_group(&self) -> Option<u32> {
-        let (link, group) = (self.link.symlink_metadata().ok()?, self.link.metadata().ok()?.gid());
+        let link = self.link.symlink_metadata().ok()?;
+        let group = self.link.metadata().ok()?.gid();
 
         // A state and its link are both made in the home, so they begin with the same group.
         (link.is_dir() || link.gid() != group).then_some(group)

@@ -76,7 +76,8 @@ impl Cluster {
         connector: &Connector,
         endpoints: Vec<String>,
     ) -> Result<Cluster, CliError> {
-        let (mut answers, mut failure) = (Vec::new(), None);
+        let mut answers = Vec::new();
+        let mut failure = None;
         let ask = async |at: String| Answer::of(connector, &at).await.map(|it| (at, it));
         for answer in join_all(endpoints.into_iter().map(ask)).await {
             match answer {
@@ -113,7 +114,8 @@ impl Cluster {
     pub(super) fn quorum(&self) -> Result<Client, CliError> {
         let voters = self.members.iter().filter(|it| !it.listed.is_learner);
         let clients = Vec::from_iter(voters.clone().filter_map(Member::client));
-        let (serving, all) = (clients.len(), voters.clone().count());
+        let serving = clients.len();
+        let all = voters.clone().count();
         if serving > all / 2 {
             return Ok(clients[0].clone());
         }
@@ -139,10 +141,12 @@ impl Cluster {
     /// unavailable. Returns the revision.
     pub(super) async fn flush(&mut self) -> u64 {
         let flush = |member: &Member| {
-            let (client, expected) = (member.client().cloned(), (self.id, member.listed.id));
+            let client = member.client().cloned();
+            let expected = (self.id, member.listed.id);
             async move { Some(flush(&client?, expected).await) }
         };
-        let (results, mut revision) = (join_all(self.members.iter().map(flush)).await, 0);
+        let results = join_all(self.members.iter().map(flush)).await;
+        let mut revision = 0;
         for (member, result) in self.members.iter_mut().zip(results) {
             match result {
                 Some(Ok(flushed)) => revision = flushed.max(revision),

@@ -134,7 +134,9 @@ async fn v2_warning(cluster: &Cluster, args: &ClientArgs) -> Option<String> {
 async fn download(client: &Client) -> Result<File, CliError> {
     let unwritable = |error| CliError::Failed(in_temporary_directory(error).to_string());
     let mut out = Paced::new(tempfile::tempfile().map_err(unwritable)?);
-    let (mut snapshot, progress, mut saved) = (client.backup().await?, progress(), 0);
+    let mut snapshot = client.backup().await?;
+    let progress = progress();
+    let mut saved = 0;
     while let Some((bytes, left)) = snapshot.next().await? {
         out.write_all(&bytes).map_err(unwritable)?;
         saved += bytes.len() as u64;
@@ -171,7 +173,8 @@ async fn set_frozen(
     frozen: bool,
 ) -> Result<u64, CliError> {
     let action = if frozen { AlarmAction::Activate } else { AlarmAction::Deactivate };
-    let (member_id, alarm) = (FREEZE_MEMBER_ID, AlarmType::Corrupt.into());
+    let member_id = FREEZE_MEMBER_ID;
+    let alarm = AlarmType::Corrupt.into();
     let unfinished = |error: CliError| {
         let abort = if frozen {
             format!(", or `{}` to abort", args.advice("migrate thaw"))
@@ -228,8 +231,8 @@ fn print(cluster: &Cluster, report: &Report, args: &ClientArgs) -> Result<(), Cl
     if let Some(Data { contents, min_memory_bytes, recommended_memory_bytes }) = data {
         let mib = min_memory_bytes.div_ceil(1 << 20);
         tell(&format!("Data {contents}. The keys need {mib} MiB of each member's memory limit."));
-        let (limit, container) =
-            (recommended_memory_bytes >> 20, (recommended_memory_bytes / 3 * 4) >> 20);
+        let limit = recommended_memory_bytes >> 20;
+        let container = (recommended_memory_bytes / 3 * 4) >> 20;
         tell(&format!(
             "For new keys and history, allow {limit} MiB, the default in a container of {container} MiB."
         ));

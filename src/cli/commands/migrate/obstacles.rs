@@ -17,7 +17,8 @@ pub(super) fn find(listed: &[Member], stored: &StoredCluster, client: &ClientArg
     let mut found =
         Vec::from_iter(stored.alarms.iter().filter_map(|alarm| other_alarm(*alarm, client)));
     for member in listed {
-        let (name, id) = (label(member), member.id);
+        let name = label(member);
+        let id = member.id;
         let remove = client.etcdctl("member remove").operand(format!("{id:x}"));
         if member.name.is_empty() {
             found
@@ -84,7 +85,8 @@ mod tests {
 
     /// Returns the causes of the obstacles after a change to a healthy cluster.
     fn causes(change: Change) -> Vec<String> {
-        let (mut listed, mut stored) = (Vec::new(), StoredCluster::default());
+        let mut listed = Vec::new();
+        let mut stored = StoredCluster::default();
         for id in [0xa, 0xb] {
             let name = format!("m\n{id}");
             let peer_urls = vec![format!("http://one:{id}"), format!("http://two:{id}")];
@@ -113,7 +115,8 @@ mod tests {
     fn all_alarms_learners_and_unstarted_members_are_named() {
         let found = causes(|listed, stored| {
             stored.alarms = vec![(0xa, AlarmType::Corrupt.into()), (0xb, 9)];
-            (listed[0].is_learner, stored.members[0].is_learner) = (true, true);
+            listed[0].is_learner = true;
+            stored.members[0].is_learner = true;
             listed[1].name.clear();
         });
         let expected = [

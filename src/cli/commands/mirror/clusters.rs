@@ -52,7 +52,8 @@ impl Renaming {
     fn update(&self, events: Vec<Event>) -> Update {
         let revision = events.last().map_or(0, Event::revision);
         let change = |event: Event| {
-            let (revision, is_delete) = (event.revision(), event.is_delete());
+            let revision = event.revision();
+            let is_delete = event.is_delete();
             let put = self.put(event.kv.unwrap_or_default());
             (revision, if is_delete { Change { value: None, lease: 0, ..put } } else { put })
         };
@@ -85,7 +86,8 @@ impl Cluster {
 
     /// Reads all keys at a revision, or with 0 at the present. A task reads ahead while the caller writes.
     fn pages(&self, revision: u64, side: fn(Error) -> Fault) -> Feed<Vec<KeyValue>> {
-        let (cluster, (sender, mut receiver)) = (self.clone(), mpsc::channel(1));
+        let cluster = self.clone();
+        let (sender, mut receiver) = mpsc::channel(1);
         let mut pages = self.client.pages(RangeRequest::new(self.keys()).at_revision(revision));
         tokio::spawn(async move {
             // The permit comes first, so only one page waits.
@@ -163,7 +165,8 @@ impl Sides for Clusters {
             let (revision, keys) = self.of_revision(revision, listed).await?;
 
             let is_kept = |key: &&Bytes| keys.binary_search_by(|it| it.key.cmp(key)).is_ok();
-            let (kept, all) = (known.iter().filter(is_kept).count(), known.len());
+            let kept = known.iter().filter(is_kept).count();
+            let all = known.len();
             if kept < all / KEPT_ONE_IN {
                 return Err(Fault::Other(failed!(
                     "the source has only {kept} of the {all} copied keys, and no history that shows their deletes, so it may \

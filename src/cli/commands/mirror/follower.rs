@@ -88,7 +88,8 @@ impl<'a, S: Sides> Follower<'a, S> {
             let watch =
                 self.writer.patiently(async || sides.watch(self.revision.get()).await).await?;
             self.stage.set(Stage::Following);
-            let (keys, revision) = (ledger.borrow().key_count(), self.revision.get());
+            let keys = ledger.borrow().key_count();
+            let revision = self.revision.get();
             sides.note(&format!(
                 "caught up: {keys} keys at revision {revision}; following the source"
             ));
@@ -116,7 +117,8 @@ impl<'a, S: Sides> Follower<'a, S> {
         self.revision.set(revision);
         ledger.borrow_mut().begin_list();
 
-        let (fault, mut done) = (Cell::new(None), 0);
+        let fault = Cell::new(None);
+        let mut done = 0;
         self.stage.set(Stage::Listing { done, keys });
         let pages = stream::unfold(pages, |mut pages| async {
             let page = self.writer.patiently(async || pages.next().await.transpose()).await;
@@ -145,7 +147,8 @@ impl<'a, S: Sides> Follower<'a, S> {
 
     /// Writes all changes up to the present. Returns whether another round would gain little.
     async fn catch_up(&self) -> Result<bool, Fault> {
-        let (sides, began_ms) = (self.writer.sides, self.writer.sides.now_ms());
+        let sides = self.writer.sides;
+        let began_ms = self.writer.sides.now_ms();
         self.stage.set(Stage::CatchingUp);
         match self.writer.patiently(async || sides.history(self.revision.get()).await).await {
             Err(Fault::NoHistory) => return self.list().await.map(|()| true),

@@ -141,8 +141,8 @@ impl Ledger {
 
     /// Leaves the key of a put to other clients, as the operator has decided.
     pub(super) fn cede(&mut self, put: &Change) {
-        let (owner, contents) =
-            (Owner::Other { is_left_out: false }, put.contents().unwrap_or_default());
+        let owner = Owner::Other { is_left_out: false };
+        let contents = put.contents().unwrap_or_default();
         self.set(&put.key, Some(Entry { owner, contents, list: self.lists, ..Entry::default() }));
     }
 
@@ -291,7 +291,8 @@ impl Ledger {
             (None, _) => self.entries.remove(key),
         };
 
-        let (new, old) = (new.unwrap_or_default(), old.unwrap_or_default());
+        let new = new.unwrap_or_default();
+        let old = old.unwrap_or_default();
         new.leases().for_each(|id| self.leases.attach(id));
         old.leases().for_each(|id| self.leases.detach(id));
         self.expired_keys += usize::from(new.expiry != 0);

@@ -81,7 +81,8 @@ pub(crate) fn run(args: &MirrorArgs) -> Result<(), CliError> {
         let follower = Follower::new(&clusters);
         follower.revision.set(survey(&follower.writer, args.choices).await?);
 
-        let (report, mut signals) = (Report::new(&follower), Signals::new(&[Signal::INT, Signal::TERM])?);
+        let report = Report::new(&follower);
+let mut signals = Signals::new(&[Signal::INT, Signal::TERM])?;
         let stop = async {
             signals.next().await;
             follower.writer.is_stopping.set(true);
@@ -97,7 +98,8 @@ pub(crate) fn run(args: &MirrorArgs) -> Result<(), CliError> {
 
         report.name_conflicts();
         result.inspect_err(|_| note!("the mirror has failed; its keys stay, but those with a lease will expire"))?;
-        let (keys, revision) = (follower.writer.ledger.borrow().key_count(), follower.revision.get());
+        let keys = follower.writer.ledger.borrow().key_count();
+let revision = follower.revision.get();
         note!("stopped: {keys} keys at revision {revision} of the source");
         match report.puts_left_out.get() {
             0 => Ok(()),
@@ -123,10 +125,8 @@ async fn connect(args: &MirrorArgs, source: Client, target: Client) -> Result<Cl
         Ok::<_, Error>(cluster.probe(0).await?.header.unwrap_or_default().cluster_id)
     };
     let (source_id, target_id) = tokio::join!(id(&source), id(&target));
-    let (source, target) = (
-        Cluster { id: source_id.map_err(Fault::Source)?, ..source },
-        Cluster { id: target_id?, ..target },
-    );
+    let source = Cluster { id: source_id.map_err(Fault::Source)?, ..source };
+    let target = Cluster { id: target_id?, ..target };
     if source.id == target.id {
         return Err(usage!(
             "--from and --endpoints lead to the same cluster; give the target in --endpoints"

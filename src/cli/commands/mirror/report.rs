@@ -41,8 +41,10 @@ impl<'a> Report<'a> {
 
     /// Shows the state in a terminal, and else prints it from time to time if it has changed.
     pub(super) async fn show(&self) -> ! {
-        let (line, sides) = (ProgressBar::new_spinner(), self.follower.writer.sides);
-        let (mut printed, mut printed_ms) = (String::new(), sides.now_ms());
+        let line = ProgressBar::new_spinner();
+        let sides = self.follower.writer.sides;
+        let mut printed = String::new();
+        let mut printed_ms = sides.now_ms();
         loop {
             sleep(INTERVAL).await;
             line.suspend(|| self.name_conflicts());
@@ -52,7 +54,8 @@ impl<'a> Report<'a> {
                 line.set_message(state);
             } else if state != printed && sides.now_ms() >= printed_ms + LINE_INTERVAL_MS {
                 note!("{state}");
-                (printed, printed_ms) = (state, sides.now_ms());
+                printed = state;
+                printed_ms = sides.now_ms();
             }
         }
     }

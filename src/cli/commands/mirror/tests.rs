@@ -107,7 +107,8 @@ impl Load {
 
 /// Returns a source with keys, and a target with some of them, as an earlier mirror has left it.
 fn world(seed: u64, load: &mut Load) -> World {
-    let (source, target) = (Source::default(), Target::default());
+    let source = Source::default();
+    let target = Target::default();
     let mut world = World { now_ms: 0, prng: Prng::new(seed), source, target };
     world.source.has_no_history = seed % 7 == 6;
     world.target.max_writes = if seed % 5 == 4 { 20 } else { usize::MAX };
@@ -141,7 +142,8 @@ fn run(seed: u64) -> World {
             break;
         }
 
-        let (world, stage) = (&mut *model.0.borrow_mut(), follower.stage.get());
+        let world = &mut *model.0.borrow_mut();
+        let stage = follower.stage.get();
         if !matches!(stage, Stage::Listing { .. }) {
             let [first, second] = PAIR.map(|key| &world.target.keys[key.as_bytes()].value);
             assert_eq!(first, second, "seed {seed}: the target shows half of a transaction");

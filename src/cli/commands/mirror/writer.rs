@@ -218,6 +218,7 @@ fn operation(write: &Write<'_>) -> RequestOp {
 }
 
 fn too_large(Change { key, value, .. }: &Change) -> CliError {
-    let (key, bytes) = (quote(key), value.as_ref().map_or(0, Bytes::len));
+    let key = quote(key);
+    let bytes = value.as_ref().map_or(0, Bytes::len);
     failed!("the value of {key} has {bytes} bytes; raise the target's max-request-bytes")
 }

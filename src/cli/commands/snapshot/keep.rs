@@ -48,7 +48,8 @@ pub(super) fn remove_older(path: &Path, keep: usize) -> Result<(), CliError> {
 
     let Plan { removed, uncounted } = plan(&backups, new, keep);
     if let Some((example, reason)) = uncounted.iter().max() {
-        let (count, example) = (uncounted.len(), shown(path.with_file_name(&example.name)));
+        let count = uncounted.len();
+        let example = shown(path.with_file_name(&example.name));
         warning!(
             "--keep has not counted {count} other backups, such as {example}, {reason}; \
              remove those that you no longer need"
@@ -68,7 +69,8 @@ pub(super) fn remove_older(path: &Path, keep: usize) -> Result<(), CliError> {
 }
 
 fn plan<'a>(backups: &'a [Saved], new: &Saved, keep: usize) -> Plan<'a> {
-    let (mut plan, mut series) = (Plan::default(), Vec::new());
+    let mut plan = Plan::default();
+    let mut series = Vec::new();
     for backup in backups {
         let is_named_alike = pattern(&backup.name) == pattern(&new.name);
         let reason = match (backup.cluster == new.cluster, is_named_alike) {
@@ -116,7 +118,8 @@ fn list(dir: &Path) -> io::Result<Vec<Saved>> {
 
 /// Returns `None` for all but a backup that a save has named, and for a file that has just been removed.
 fn read(entry: &DirEntry) -> Option<Saved> {
-    let (name, metadata) = (entry.file_name(), entry.metadata().ok()?);
+    let name = entry.file_name();
+    let metadata = entry.metadata().ok()?;
     if !metadata.is_file() || file::is_part_or_kept(&name) {
         return None;
     }

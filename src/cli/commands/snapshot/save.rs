@@ -65,7 +65,8 @@ pub(super) fn save(
     check_target(file)?;
 
     // Only a member with a quorum is sure to have all that was saved before this command began.
-    let (before, is_current) = (version_of(file), !source.stale && source.data_dir.is_none());
+    let before = version_of(file);
+    let is_current = !source.stale && source.data_dir.is_none();
     let (caveat, summary) = file::replace_or_keep(
         file,
         |part| copy_verified(source, client, Verifier::of_file(part), file),
@@ -157,7 +158,8 @@ pub(super) fn save_to_stdout(source: &Source, client: &ClientArgs) -> Result<(),
     if io::stdout().is_terminal() {
         return Err(usage!("a backup is binary; redirect standard output, or name a file"));
     }
-    let (out, name) = (Verifier::new(io::stdout()), Path::new("standard output"));
+    let out = Verifier::new(io::stdout());
+    let name = Path::new("standard output");
     let (_, summary) = copy_verified(source, client, out, name)?;
     print(Printer::new(io::stderr()), &summary, client.output)
 }
@@ -221,7 +223,8 @@ fn download(
             note!("saving the data of {}", backup.source());
         }
 
-        let (progress, mut saved) = (progress(), 0);
+        let progress = progress();
+        let mut saved = 0;
         while let Some((bytes, left)) = backup.next().await? {
             out.write_all(&bytes).map_err(|error| about(name, error))?;
             saved += bytes.len() as u64;

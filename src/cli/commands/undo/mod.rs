@@ -112,7 +112,8 @@ fn no_change_in(revision: u64, args: &UndoArgs) -> CliError {
              give an archive or a backup that has it in --from"
         ),
         prefix => {
-            let (list, prefix) = (list.option("prefix", prefix), quote(prefix));
+            let list = list.option("prefix", prefix);
+            let prefix = quote(prefix);
             failed!("revision {revision} changed no key with the prefix {prefix}, so nothing was written")
                 .advising(format!("check both with `{list}`"))
         }
@@ -127,7 +128,8 @@ fn check_skips<'a>(
     args: &UndoArgs,
     mistake: Mistake,
 ) -> Result<(), CliError> {
-    let (mut policy, mut count) = (args.policy(), 0);
+    let mut policy = args.policy();
+    let mut count = 0;
     for step in skipped {
         policy.overwrite |= step.action == Action::SkipWritten;
         policy.drop_ended_leases |= step.action == Action::SkipEnded;
@@ -174,7 +176,8 @@ fn summarize(steps: &[Step], newer: usize, mistake: Mistake) {
 
 /// Prints up to `limit` steps of each action.
 fn print(steps: &[Step], format: Format, limit: usize) -> Result<(), CliError> {
-    let (mut printer, mut counts) = (Printer::stdout(), BTreeMap::<_, usize>::new());
+    let mut printer = Printer::stdout();
+    let mut counts = BTreeMap::<_, usize>::new();
     let mut shown = steps.iter().filter(|step| {
         *counts.entry(step.action).and_modify(|count| *count += 1).or_insert(1) <= limit
     });
@@ -219,7 +222,8 @@ fn row(step: &Step) -> [String; 3] {
 fn json_step(step: &Step) -> serde_json::Value {
     let (action, reason) = words(step.action);
     let Before { value, revision, lease } = step.before.clone().unwrap_or_default();
-    let (key, mod_revision) = (step.key.clone(), revision.cast_signed());
+    let key = step.key.clone();
+    let mod_revision = revision.cast_signed();
     let mut line = json_pair(&KeyValue { key, value, mod_revision, lease, ..KeyValue::default() });
     line["action"] = action.into();
     if let Some(reason) = reason {
@@ -230,9 +234,11 @@ fn json_step(step: &Step) -> serde_json::Value {
 
 /// Prints a line for each revision in the history that changed the keys.
 async fn list(client: &Client, args: &UndoArgs) -> Result<(), CliError> {
-    let (is_json, mut printer) = (args.client.streams_json()?, Printer::stdout());
+    let is_json = args.client.streams_json()?;
+    let mut printer = Printer::stdout();
     let mut print = |(first, puts, deletes): (Event, u64, u64)| {
-        let (revision, key) = (first.revision(), escape(first.key()));
+        let revision = first.revision();
+        let key = escape(first.key());
         match is_json {
             true => printer
                 .json(&json!({"revision": revision, "puts": puts, "deletes": deletes, "key": key})),

@@ -28,7 +28,8 @@ pub(super) async fn survey(client: &Client, args: &UndoArgs) -> Result<Survey, C
     let prefix = args.prefix();
     // A wrong endpoint or user shows before a large file is read.
     let present = client.range(RangeRequest::new(Keys::prefix(prefix)).count_only()).await?;
-    let (now, cluster) = (present.revision(), present.header.unwrap_or_default().cluster_id);
+    let now = present.revision();
+    let cluster = present.header.unwrap_or_default().cluster_id;
     let (mut survey, known) = match args.state.source.open()? {
         Source::Cluster => return of_history(client, args, now).await,
         Source::Backup(mut saved) => of_backup(&mut saved, args, now)?,
@@ -40,7 +41,8 @@ pub(super) async fn survey(client: &Client, args: &UndoArgs) -> Result<Survey, C
         None if survey.is_empty() => return Ok(survey),
         None => Keys::prefix(prefix),
     };
-    let (mut pages, bar) = (client.pages(RangeRequest::new(keys.clone())), progress(Some(0)));
+    let mut pages = client.pages(RangeRequest::new(keys.clone()));
+    let bar = progress(Some(0));
     while let Some(page) = pages.next().await? {
         bar.set_length(pages.total());
         bar.inc(page.len() as u64);
@@ -65,7 +67,8 @@ pub(super) async fn survey(client: &Client, args: &UndoArgs) -> Result<Survey, C
 async fn of_history(client: &Client, args: &UndoArgs, now: u64) -> Result<Survey, CliError> {
     let mistake = args.mistake(None, revision_of)?;
     check_past(mistake.until.unwrap_or(mistake.base), now)?;
-    let (mut survey, bar) = (Survey::new(mistake, true, max_held_bytes()), progress(None));
+    let mut survey = Survey::new(mistake, true, max_held_bytes());
+    let bar = progress(None);
     let gone = |first: Option<u64>| {
         let nearest = first.map_or_default(|it| format!(", and its history begins at {it}"));
         failed!(
@@ -74,7 +77,8 @@ async fn of_history(client: &Client, args: &UndoArgs, now: u64) -> Result<Survey
         )
     };
     // The keys that the present revision has created. It may also delete them, and that event replaces nothing.
-    let (mut revision, mut created) = (0, BTreeSet::new());
+    let mut revision = 0;
+    let mut created = BTreeSet::new();
     let mut add = |Event { kv, prev_kv, .. }| {
         let change = kv.unwrap_or_default();
         if std::mem::replace(&mut revision, change.revision()) != revision {
@@ -149,8 +153,8 @@ fn of_archive(archive: &Archive, args: &UndoArgs, cluster: u64) -> Result<(Surve
         Ok(found.insert((listing, base)).1.revision)
     })?;
     let (listing, base) = found.expect("a mistake has a base");
-    let (mistake, catalog) =
-        (Mistake { timeline: Some(base.timeline), ..mistake }, listing.catalog(&base));
+    let mistake = Mistake { timeline: Some(base.timeline), ..mistake };
+    let catalog = listing.catalog(&base);
     if base.cluster != cluster {
         warning!("that moment is of another cluster, or of this one before a restore");
     }

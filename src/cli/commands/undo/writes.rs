@@ -80,7 +80,8 @@ pub(super) async fn write(
         Err(error) => return Err(error.into()),
     };
 
-    let (bar, calls) = (progress(Some(steps.len() as u64)), Calls::default());
+    let bar = progress(Some(steps.len() as u64));
+    let calls = Calls::default();
     let mut pending = Vec::from_iter(steps.iter_mut().map(|step| Pending { step, is_done: false }));
     let mut write_those = async |is_wanted: fn(&Step) -> bool| {
         let wanted = pending.iter_mut().filter(|it| !it.is_done && is_wanted(it.step));
@@ -116,7 +117,8 @@ async fn write_at_once(client: &Client, steps: &mut [Step]) -> Result<Option<u64
         return Ok(Some(response.revision()));
     }
 
-    let (first, last) = (&steps[0].key, &steps[steps.len() - 1].key);
+    let first = &steps[0].key;
+    let last = &steps[steps.len() - 1].key;
     let range = Keys::between(first, [&last[..], &[0]].concat());
     for _ in 0..MAX_ATTEMPTS {
         // The survey is as old as the question to the user.

@@ -153,7 +153,8 @@ impl Flags {
     ) -> Result<(), String> {
         for (key, value) in keys {
             let written = key.name().map_or_else(|| key.to_string(), shown);
-            let (origin, key) = (format!("{at}{written}"), &*written.to_ascii_lowercase());
+            let origin = format!("{at}{written}");
+            let key = &*written.to_ascii_lowercase();
             let section = match key {
                 "client-transport-security" | "discovery-config" => Some(""),
                 "peer-transport-security" => Some("peer-"),

@@ -112,7 +112,8 @@ fn kubeadm_gets_two_listeners_metrics_and_two_certificates() {
         listener("127.0.0.1:2381", Scheme::Plaintext, false, false),
     ];
     assert_eq!(ports.clients, expected);
-    let (clients, peers) = (ports.client_tls.expect("TLS"), ports.peer_tls.expect("TLS"));
+    let clients = ports.client_tls.expect("TLS");
+    let peers = ports.peer_tls.expect("TLS");
     assert_eq!(
         [clients.cert.path, peers.cert.path],
         ["/pki/server.crt", "/pki/peer.crt"].map(Path::new)

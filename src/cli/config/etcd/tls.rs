@@ -148,8 +148,8 @@ fn protocols(flags: &Flags) -> Result<TlsConfig, String> {
         Some(text @ ("TLS1.2" | "TLS1.3")) => Ok(text == version),
         Some(text) => Err(flags.fault(name, format!("{} is not TLS1.2 or TLS1.3", quote(text)))),
     };
-    let (refuses_tls12, refuses_tls13) =
-        (is("tls-min-version", "TLS1.3")?, is("tls-max-version", "TLS1.2")?);
+    let refuses_tls12 = is("tls-min-version", "TLS1.3")?;
+    let refuses_tls13 = is("tls-max-version", "TLS1.2")?;
     let cipher_suites = flags.list("cipher-suites");
     if refuses_tls12 && refuses_tls13 {
         return Err(flags.fault("tls-min-version", "it is above --tls-max-version; lower it"));

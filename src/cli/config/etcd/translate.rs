@@ -68,7 +68,8 @@ struct Translation<'a> {
 /// Returns the server that `flags` describe. `env` has the `MOKV_*` variables.
 pub(super) fn translate(flags: &Flags, env: &[(OsString, OsString)]) -> Result<Plan, String> {
     let network = Network { tunnels_gossip: true, ..Network::default() };
-    let (mut ignored, unenforced) = (flags.unused.clone(), flags.unenforced.clone());
+    let mut ignored = flags.unused.clone();
+    let unenforced = flags.unenforced.clone();
     let meaningless = flags.iter().filter(|(flag, _)| flag.effect == Effect::Ignored);
     ignored.extend(meaningless.map(|(_, given)| given.origin.clone()));
     let mut it = Translation { flags, layer: Layer::new(), network, ignored, unenforced };

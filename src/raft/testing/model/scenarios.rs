@@ -177,7 +177,8 @@ fn figure_8() -> State {
 
 /// Delivers all messages from one server to another, and finishes the receiver's writes.
 fn carry(state: &mut State, from: u64, to: u64) {
-    let (from, to) = (NodeId(from), NodeId(to));
+    let from = NodeId(from);
+    let to = NodeId(to);
     let between: Vec<_> = state.network.values().cloned().collect();
     for envelope in between.iter().filter(|envelope| (envelope.from, envelope.to) == (from, to)) {
         let message = envelope.message.clone();

@@ -32,8 +32,8 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         };
         self.close(&call, true);
         let timeout = Some(Duration::from_millis(Page::TIMEOUT_MS));
-        (call.page, call.options) =
-            (Some(page), CallOptions { timeout, requires_leader, ..CallOptions::PAGE });
+        call.page = Some(page);
+        call.options = CallOptions { timeout, requires_leader, ..CallOptions::PAGE };
         self.begin(&mut call);
         self.submit(&mut call, request, 0, None);
         self.waiting.insert(call.token, Waiting { call, responder });
@@ -51,7 +51,8 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         let Streaming { outflow, then, buffer, .. } = &mut sending.streaming;
         buffer.charge(text.len());
         outflow.waiting.extend(Some(text).filter(|text| !text.is_empty()));
-        (outflow.has_begun, *then) = (true, NextStep::Finish);
+        outflow.has_begun = true;
+        *then = NextStep::Finish;
         self.sending.insert(sending.call.token, sending);
     }
 }

@@ -166,7 +166,8 @@ impl<B: Backend, R: Responder> Calls<B, R> {
 
     /// Begins the calls that have arrived, as far as the limits allow. The end of a call continues this.
     fn begin_calls(&mut self, stream: &mut Sending<R>, cx: &mut Context<'_>) -> Result<(), Abort> {
-        let (token, max_calls) = (stream.call.token, self.port.limits.pipeline_calls());
+        let token = stream.call.token;
+        let max_calls = self.port.limits.pipeline_calls();
         loop {
             let has_memory = self.memory.admits(self.open_calls(), false);
             let pipeline = self.pipelines.get_mut(&token).expect("its stream is open");
@@ -177,7 +178,8 @@ impl<B: Backend, R: Responder> Calls<B, R> {
             }
             let Some(message) = pipeline.messages.front_mut() else {
                 stream.requests().finish_messages();
-                (pipeline.admitted_bytes, pipeline.taken_bytes) = (0, 0);
+                pipeline.admitted_bytes = 0;
+                pipeline.taken_bytes = 0;
                 let buffers = &self.port.buffer_bytes;
                 if !pipeline.admitting.is_empty() && buffers.used() > buffers.capacity() / 8 {
                     return Ok(());
@@ -220,7 +222,8 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         };
         let (stage, failure) =
             stage.map_or_else(|error| (PipedStage::Waiting, Some(error)), |stage| (stage, None));
-        let (token, result) = (call.token, Ok(SmallVec::new()));
+        let token = call.token;
+        let result = Ok(SmallVec::new());
         self.piped.insert(token, Piped { call, stream: stream.token, id, stage, result });
         if let Some(error) = failure {
             self.answer_piped(token, Output::End(Err(error)));
@@ -271,7 +274,8 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         let Some(Piped { call, stream, stage, result, .. }) = self.piped.get_mut(token) else {
             return;
         };
-        let (limits, stream) = (&self.port.limits, *stream);
+        let limits = &self.port.limits;
+        let stream = *stream;
         let has_more = matches!(output, Output::More(_));
         match (output, &mut *result) {
             // Others need the memory of a response that cannot be cut out of its message.
@@ -288,7 +292,8 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         let is_range = call.options.method == Method::Range;
         let max_bytes = limits.pipelined_bytes(is_range);
         if bytes > max_bytes && (has_more || is_range) {
-            (*result, bytes) = (Err(Error::RangeTooLarge(max_bytes)), 0);
+            *result = Err(Error::RangeTooLarge(max_bytes));
+            bytes = 0;
         } else if has_more {
             return self.port.backend.send(call.id.expect("it has an output"), Input::Credit);
         }
@@ -333,7 +338,8 @@ impl<B: Backend, R: Responder> Calls<B, R> {
             let pipeline = self.pipeline(call.token);
             pipeline.open_calls -= sent.len();
             if pipeline.open_calls == 0 && pipeline.ending.is_some() && !pipeline.has_sent_last {
-                (streaming.response, pipeline.has_sent_last) = (Some(last_message()), true);
+                streaming.response = Some(last_message());
+                pipeline.has_sent_last = true;
                 self.set_deadline(call, Some(LINGER));
             } else if pipeline.small.is_empty() && pipeline.large.is_empty() {
                 return Poll::Ready(Ok(()));

@@ -27,7 +27,8 @@ impl<B: Backend, R: Responder> Calls<B, R> {
 
     /// Has the service record a refused request. That counts as an open call until it is done.
     fn report_refusal(&self, call: &Call, bytes: usize, error: Error) {
-        let (backend, head) = (&self.port.backend, call.head(&self.remote, bytes, self.now));
+        let backend = &self.port.backend;
+        let head = call.head(&self.remote, bytes, self.now);
         let id = backend.router().open(&self.inbox, call.token, None, None);
         backend.router().close(id);
         backend.send(id, Input::Refused(Box::new((head, call.options.method, error))));

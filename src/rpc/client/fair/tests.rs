@@ -139,8 +139,8 @@ fn a_quiet_client_waits_for_no_long_turn_and_for_one_window_of_short_ones() {
     {
         let mut executor = Executor::default();
         (0..clients).for_each(|client| executor.saturate(client, connections, turn));
-        let (wait, most) =
-            (executor.longest_wait(1), if turn == LONG { Duration::ZERO } else { WINDOW });
+        let wait = executor.longest_wait(1);
+        let most = if turn == LONG { Duration::ZERO } else { WINDOW };
         assert!(wait <= most, "{wait:?} beside {clients} x {connections} x {turn:?}");
     }
 }
@@ -201,8 +201,10 @@ fn clients_that_always_look_quiet_leave_busy_ones_half_of_their_time() {
 #[test]
 fn each_wake_gets_a_turn_while_connections_come_and_go() {
     for seed in 0..200 {
-        let (mut executor, mut prng) = (Executor::default(), Prng::new(seed));
-        let (mut open, mut woken) = (Vec::new(), BTreeSet::new());
+        let mut executor = Executor::default();
+        let mut prng = Prng::new(seed);
+        let mut open = Vec::new();
+        let mut woken = BTreeSet::new();
         for _ in 0..500 {
             let position = prng.below(open.len().max(1) as u64) as usize;
             match (prng.below(10), open.get(position).copied()) {
@@ -245,9 +247,11 @@ fn a_turn_out_of_order_and_a_late_wake_disturb_no_other_connection() {
 #[test]
 fn on_an_executor_a_new_client_passes_a_thousand_connections_and_all_end() {
     for io in [Io::Auto, Io::Epoll] {
-        let (gate, turns) = (Arc::new(Gate::default()), Rc::new(RefCell::new(Vec::new())));
+        let gate = Arc::new(Gate::default());
+        let turns = Rc::new(RefCell::new(Vec::new()));
         let connect = |client: u32| {
-            let (gate, turns) = (Arc::clone(&gate), Rc::clone(&turns));
+            let gate = Arc::clone(&gate);
+            let turns = Rc::clone(&turns);
             runtime::spawn(async move {
                 let connection = pin!(async {
                     for _ in 0..2 {

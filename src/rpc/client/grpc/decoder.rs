@@ -34,7 +34,8 @@ impl GrpcDecoder {
 
     pub(in crate::rpc::client) fn is_complete(&mut self, has_ended: bool) -> Result<bool, Error> {
         self.next = self.assembler.announced()?;
-        let (buffered, needed) = (self.assembler.buffered_bytes(), self.framed_bytes());
+        let buffered = self.assembler.buffered_bytes();
+        let needed = self.framed_bytes();
         let is_only = self.method.row().shape != Shape::Duplex;
         let max_bytes = self.limits.message_bytes();
         let fault = match self.next {

@@ -159,7 +159,8 @@ mod tests {
 
     /// Passes frames of the client byte by byte, and returns the grants that may then be sent.
     fn receive(grants: &mut Grants, bytes: &[u8]) -> BytesMut {
-        let (mut frames, mut cork) = (Frames::default(), BytesMut::new());
+        let mut frames = Frames::default();
+        let mut cork = BytesMut::new();
         for mut byte in bytes.chunks(1) {
             while let Some(part) = frames.next(&mut byte) {
                 grants.inspect(&part);
@@ -183,7 +184,8 @@ mod tests {
         let written = [settings(b"\x40\0\0\0"), update(1, 9), others.concat()].concat();
 
         for piece_bytes in 1..written.len() {
-            let (mut splitter, mut cork) = (acknowledged(), BytesMut::new());
+            let mut splitter = acknowledged();
+            let mut cork = BytesMut::new();
             splitter.grants.stream_bytes = 65_535;
             written.chunks(piece_bytes).for_each(|piece| splitter.write(piece, &mut cork));
             assert_eq!(cork, [settings(b"\0\0\xff\xff"), others.concat()].concat());
@@ -193,11 +195,13 @@ mod tests {
     #[test]
     fn a_grant_splits_no_frame_and_no_header_block() {
         let block = [frame(HEADERS, 0, 1, b"ab"), frame(CONTINUATION, END_HEADERS, 1, b"cd")];
-        let (block, data) = (block.concat(), frame(DATA, 0, 1, b"data"));
+        let block = block.concat();
+        let data = frame(DATA, 0, 1, b"data");
 
         // The cork gets a frame only once its head is whole.
         for written_bytes in 9..block.len() {
-            let (mut splitter, mut cork) = (acknowledged(), BytesMut::new());
+            let mut splitter = acknowledged();
+            let mut cork = BytesMut::new();
             splitter.write(&block[..written_bytes], &mut cork);
             splitter.grants.grant(3, 100);
             splitter.write_grants(&mut cork);

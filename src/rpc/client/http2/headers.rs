@@ -256,10 +256,12 @@ mod tests {
 
     #[test]
     fn only_data_after_the_reset_of_its_stream_is_dropped() {
-        let (data, reset) = (frame(DATA, 0, DECOY), frame(RST_STREAM, 0, &[0, 0, 0, 8]));
+        let data = frame(DATA, 0, DECOY);
+        let reset = frame(RST_STREAM, 0, &[0, 0, 0, 8]);
         let mut other_stream = data.clone();
         other_stream[8] = 3;
-        let (last, too_large) = (frame(DATA, 1, b""), frame(DATA, 0, &[0; MAX_PAYLOAD_BYTES + 1]));
+        let last = frame(DATA, 1, b"");
+        let too_large = frame(DATA, 0, &[0; MAX_PAYLOAD_BYTES + 1]);
 
         let sent = [&data, &reset, &data, &other_stream, &last, &too_large].map(Vec::clone);
         let expected = [data, reset, other_stream, too_large].concat();

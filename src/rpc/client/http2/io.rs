@@ -194,13 +194,15 @@ impl CorkedSocket {
     /// Returns the activity since the last call. If nothing has arrived and nothing is buffered,
     /// frees the buffers, so that an idle connection needs almost no memory.
     pub(super) fn tick(&mut self) -> Activity {
-        (self.unpaid_bytes, self.settings) = (0, 0);
+        self.unpaid_bytes = 0;
+        self.settings = 0;
         self.header_filter.resets.tick();
         let mut activity = std::mem::take(&mut self.activity);
         activity.has_received |= self.is_paused;
         activity.has_read |= self.cork.is_empty() && !self.stream.has_unsent();
         if !activity.has_received && self.unread.is_empty() && self.cork.is_empty() {
-            (self.read_ahead, self.unread) = (Vec::new(), 0..0);
+            self.read_ahead = Vec::new();
+            self.unread = 0..0;
             self.cork = BytesMut::new();
             self.header_filter.shrink();
         }

@@ -316,7 +316,8 @@ mod tests {
         uploads: impl Fn(usize) -> Uploads,
         answer_ms: fn(usize) -> usize,
     ) -> Option<usize> {
-        let (mut stall, began) = (Stall::default(), Instant::now());
+        let mut stall = Stall::default();
+        let began = Instant::now();
         let mut answered_ms = 0;
         for ms in (0..60_000).step_by(10) {
             let now = began + Duration::from_millis(ms as u64);
@@ -393,7 +394,8 @@ mod tests {
     #[test]
     fn after_a_stall_no_request_waits_until_a_whole_tick_has_passed_without_a_burst() {
         let admitted = Uploads { blocked_requests: 0, ..MIXED };
-        let (single, idle) = (Uploads { requests: 1, ..admitted }, Uploads::default());
+        let single = Uploads { requests: 1, ..admitted };
+        let idle = Uploads::default();
 
         for (load, ticks, is_remembered) in [
             (idle, 1, true),
@@ -402,7 +404,8 @@ mod tests {
             (admitted, 9, true),
             (MIXED, 9, true),
         ] {
-            let (mut stall, mut now) = (Stall::default(), Instant::now());
+            let mut stall = Stall::default();
+            let mut now = Instant::now();
             while stall.update(&MIXED, true, now) != Some(StallAction::EndWaits) {
                 now += PING_INTERVAL;
             }
@@ -435,20 +438,21 @@ mod tests {
     }
 
     proptest! {
-        #[test]
-        fn a_client_always_has_window_and_never_more_than_was_allowed(
-            steps in vec((1..100_000_usize, prop_oneof![Just(0), 0..3 * MIB]), 0..50),
-        ) {
-            let mut window = small_server().open_stream(true);
-            let (mut open_bytes, mut most_ahead_bytes) = (5_461, 0);
-            for (wanted_bytes, ahead_bytes) in steps {
-                let sent_bytes = wanted_bytes.min(open_bytes);
-                open_bytes -= sent_bytes;
-                open_bytes += window.release(sent_bytes, ahead_bytes).unwrap_or(0) as usize;
+            #[test]
+            fn a_client_always_has_window_and_never_more_than_was_allowed(
+                steps in vec((1..100_000_usize, prop_oneof![Just(0), 0..3 * MIB]), 0..50),
+            ) {
+                let mut window = small_server().open_stream(true);
+                let mut open_bytes = 5_461;
+    let mut most_ahead_bytes = 0;
+                for (wanted_bytes, ahead_bytes) in steps {
+                    let sent_bytes = wanted_bytes.min(open_bytes);
+                    open_bytes -= sent_bytes;
+                    open_bytes += window.release(sent_bytes, ahead_bytes).unwrap_or(0) as usize;
 
-                most_ahead_bytes = ahead_bytes.max(most_ahead_bytes);
-                prop_assert!((5_461 / 2..=5_461 + most_ahead_bytes).contains(&open_bytes));
+                    most_ahead_bytes = ahead_bytes.max(most_ahead_bytes);
+                    prop_assert!((5_461 / 2..=5_461 + most_ahead_bytes).contains(&open_bytes));
+                }
             }
         }
-    }
 }

@@ -141,8 +141,8 @@ impl JsonDecoder {
 }
 
 fn translate(method: Method, json: &[u8]) -> Result<Bytes, Error> {
-    let (request, options) =
-        (describe(method).input(), DeserializeOptions::new().deny_unknown_fields(false));
+    let request = describe(method).input();
+    let options = DeserializeOptions::new().deny_unknown_fields(false);
     let text = &mut serde_json::Deserializer::from_slice(json);
     let mut message = DynamicMessage::deserialize_with_options(request.clone(), text, &options);
     // Only an escape can be a line break.

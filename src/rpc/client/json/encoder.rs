@@ -84,7 +84,8 @@ impl JsonEncoder {
 
     /// Encodes until the input is empty, or the chunks that it appends are large enough.
     pub(in crate::rpc::client) fn fill(&mut self, chunks: &mut VecDeque<Bytes>) {
-        let (mut text, mut filled_bytes) = (std::mem::take(&mut self.text), 0);
+        let mut text = std::mem::take(&mut self.text);
+        let mut filled_bytes = 0;
         while !self.is_empty() && filled_bytes < CHUNK_BYTES {
             if self.open.is_empty() {
                 text.push_str(if self.is_stream { "{\"result\":" } else { "" });
@@ -240,15 +241,16 @@ mod tests {
 
     #[test]
     fn every_response_has_the_json_of_the_library() {
-        let (mut prng, options) =
-            (Prng::new(1), SerializeOptions::new().use_proto_field_name(true));
+        let mut prng = Prng::new(1);
+        let options = SerializeOptions::new().use_proto_field_name(true);
         let has_json =
             |method: &&Method| method.row().api == Api::Etcd || !method.http_paths().is_empty();
         for method in Method::VARIANTS.iter().filter(has_json) {
             let descriptor = describe(*method).output();
             let mut encoder = JsonEncoder { is_stream: false, ..JsonEncoder::new(*method, 0) };
             for _ in 0..50 {
-                let (message, mut expected) = (random(&descriptor, &mut prng), Vec::new());
+                let message = random(&descriptor, &mut prng);
+                let mut expected = Vec::new();
                 message
                     .serialize_with_options(
                         &mut serde_json::Serializer::new(&mut expected),

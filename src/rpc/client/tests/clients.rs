@@ -36,8 +36,10 @@ async fn expect_response(addr: SocketAddr, frames: &[u8], stream: u32) -> Vec<u8
     let mut socket = TcpStream::connect(addr).await.unwrap();
     socket.write_all(&[PREFACE, frames].concat()).await.unwrap();
     loop {
-        let (len_and_kind, _flags) = (socket.read_u32().await.unwrap(), socket.read_u8().await);
-        let (kind, is_ours) = (len_and_kind as u8, socket.read_u32().await.unwrap() == stream);
+        let len_and_kind = socket.read_u32().await.unwrap();
+        let _flags = socket.read_u8().await;
+        let kind = len_and_kind as u8;
+        let is_ours = socket.read_u32().await.unwrap() == stream;
         let mut payload = vec![0; len_and_kind as usize >> 8];
         socket.read_exact(&mut payload).await.unwrap();
         assert!(kind != GOAWAY && !(is_ours && kind == RST_STREAM), "{}", payload.escape_ascii());
@@ -175,9 +177,11 @@ fn bursts_beyond_the_budgets_of_a_small_server_wait_their_turn() {
     with_limits(Limits::new(0, 1), |addr| async move {
         let client = Client::connect(addr).await;
         for (count, value_bytes) in [(60, 1 << 20), (1000, 5000)] {
-            let (value, mut calls) = (Bytes::from(vec![7; value_bytes]), JoinSet::new());
+            let value = Bytes::from(vec![7; value_bytes]);
+            let mut calls = JoinSet::new();
             for _ in 0..count {
-                let (client, value) = (client.clone(), value.clone());
+                let client = client.clone();
+                let value = value.clone();
                 calls.spawn(async move {
                     client.set("key", value.clone()).await.only::<api::SetResponse>();
                     assert!(client.get("key").await.only::<api::GetResponse>().value == value);

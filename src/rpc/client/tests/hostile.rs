@@ -65,8 +65,9 @@ fn random_frames(prng: &mut Prng) -> Vec<u8> {
     let mut bytes = PREFACE.to_vec();
     for _ in 0..prng.below(20) {
         let length = prng.below(40) as u8;
-        let (kind, flags, stream) =
-            (prng.below(11) as u8, prng.below(64) as u8, prng.below(6) as u8);
+        let kind = prng.below(11) as u8;
+        let flags = prng.below(64) as u8;
+        let stream = prng.below(6) as u8;
         bytes.extend([0, 0, length, kind, flags, 0, 0, 0, stream]);
         bytes.extend((0..length).map(|_| prng.below(256) as u8));
     }

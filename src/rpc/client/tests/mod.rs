@@ -62,7 +62,8 @@ impl Server {
             let stopped = async {
                 let _ = stopped.await;
             };
-            let (backend, census) = (TestBackend::start(limits), Rc::new(Census::default()));
+            let backend = TestBackend::start(limits);
+            let census = Rc::new(Census::default());
             let hosts = vec!["kv.example:8400".to_owned()];
             let listeners =
                 vec![(listener, Services::api(tls.as_ref().map_or(Scheme::Plaintext, |it| it.1)))];

@@ -219,7 +219,8 @@ fn a_drain_answers_the_begun_calls_and_says_that_no_other_began() {
     let Server { addr, stop, executor } = Server::start(Limits::default());
     run(async move {
         let client = Client::connect(addr).await;
-        let (mut busy, mut idle) = (Pipe::open(&client).await, Pipe::open(&client).await);
+        let mut busy = Pipe::open(&client).await;
+        let mut idle = Pipe::open(&client).await;
         let release = client.open("/api.KV/Set", &[]).await;
         busy.send(0, 0, [set(HELD, 1)]);
         eventually(&client, HELD_CALLS, 1).await;

@@ -22,7 +22,8 @@ fn prefix(is_compressed: bool, len: usize) -> Vec<u8> {
 fn a_renewal_is_answered_while_the_writes_of_its_client_hold_both_budgets() {
     let limits = Limits { request_bytes: 9_000, buffer_bytes: 64 << 10, ..Limits::default() };
     with_limits(limits, |addr| async move {
-        let (client, mut writes) = (Client::connect(addr).await, Vec::new());
+        let client = Client::connect(addr).await;
+        let mut writes = Vec::new();
         for _ in 0..16 {
             writes.push(client.open("/api.KV/Set", &[]).await);
         }

@@ -235,7 +235,8 @@ fn a_call_that_begins_before_the_settings_gets_further_window() {
 #[test]
 fn a_burst_of_large_requests_waits_in_its_client_when_memory_is_small() {
     with_limits(Limits::new(0, 1), |addr| async move {
-        let (client, value) = (Client::connect(addr).await, Bytes::from(vec![0; 100_000]));
+        let client = Client::connect(addr).await;
+        let value = Bytes::from(vec![0; 100_000]);
         let mut calls = tokio::task::JoinSet::new();
         for (client, value) in std::iter::repeat_n((client, value), 400) {
             calls.spawn(async move { client.set("k", value).await.grpc_status() });

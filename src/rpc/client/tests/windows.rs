@@ -26,7 +26,8 @@ fn an_admitted_request_may_be_sent_whole_and_a_burst_still_waits_in_its_client()
         drop(call);
 
         let burst = JoinSet::from_iter((0..1000).map(|_| {
-            let (client, value) = (client.clone(), value.slice(..20 << 10));
+            let client = client.clone();
+            let value = value.slice(..20 << 10);
             async move { client.set("key", value).await }
         }));
         for answer in burst.join_all().await {

@@ -17,7 +17,9 @@ fn a_hello_has_its_released_bytes() {
             Purpose::Tunnel => 3,
             Purpose::Express => 4,
         };
-        let (cluster, from, to) = (Some(ClusterId(5)), NodeId(6), Some(NodeId(7)));
+        let cluster = Some(ClusterId(5));
+        let from = NodeId(6);
+        let to = Some(NodeId(7));
         let mut bytes = BytesMut::new();
         Hello { purpose, cluster, from, to, latest: Format(4) }.encode(&mut bytes);
         assert_eq!(bytes, pin(code, &[5, 6, 7]));
@@ -36,7 +38,9 @@ fn an_answer_has_its_released_bytes() {
             Refusal::Certificate => 6,
             Refusal::Superseded => 7,
         });
-        let (cluster, node, latest) = (Some(ClusterId(5)), NodeId(6), Format(4));
+        let cluster = Some(ClusterId(5));
+        let node = NodeId(6);
+        let latest = Format(4);
         let predecessor = (code == 7).then(|| Predecessor { index: 8, ..Predecessor::default() });
         let mut bytes = BytesMut::new();
         Answer { refusal, version: 1, cluster, node, latest, predecessor }.encode(&mut bytes);

@@ -11,7 +11,8 @@ use crate::runtime::{self, Socket};
 #[test]
 fn messages_of_all_sizes_arrive_whole_and_in_order() {
     run(async {
-        let (a, b) = (Node::member(A), Node::member(B));
+        let a = Node::member(A);
+        let b = Node::member(B);
         a.link_to(B, &b).await;
         let sizes = [1, 100, 70_000, 3, 5_000_000, 128 << 10, 1, 999];
         let sent: Vec<Bytes> = sizes.iter().map(|size| vec![*size as u8; *size].into()).collect();
@@ -32,7 +33,8 @@ fn large_appends_arrive_whole_after_partial_writes() {
 #[test]
 fn each_direction_has_a_link_of_its_own() {
     run(async {
-        let (a, b) = (Node::member(A), Node::member(B));
+        let a = Node::member(A);
+        let b = Node::member(B);
         a.link_to(B, &b).await;
         assert!(!b.send(A, b"too early"), "b has not dialed");
         b.link_to(A, &a).await;
@@ -45,7 +47,8 @@ fn each_direction_has_a_link_of_its_own() {
 #[test]
 fn a_stopped_peer_refuses_the_next_dial() {
     run(async {
-        let (a, b) = (Node::member(A), Node::member(B));
+        let a = Node::member(A);
+        let b = Node::member(B);
         a.link_to(B, &b).await;
         assert!(a.seen.refused.borrow().is_empty());
         b.transport.shutdown().await;
@@ -122,7 +125,8 @@ fn messages_of_one_turn_leave_in_one_write() {
 #[test]
 fn a_link_recovers_after_a_restart_of_the_peer_without_old_messages() {
     run(async {
-        let (a, b) = (Node::member(A), Node::member(B));
+        let a = Node::member(A);
+        let b = Node::member(B);
         a.link_to(B, &b).await;
         let addr = b.addr();
         b.transport.shutdown().await;
@@ -142,8 +146,8 @@ fn a_link_recovers_after_a_restart_of_the_peer_without_old_messages() {
 async fn pass_on(listener: &Listener, to: SocketAddr, cut_bytes: u64) {
     let dialer = listener.accept().await.expect("a dialer comes");
     let acceptor = Socket::connect(&to.into(), DEADLINE).await.expect("it listens");
-    let ((from_dialer, to_dialer), (from_acceptor, to_acceptor)) =
-        (io::split(dialer), io::split(acceptor));
+    let (from_dialer, to_dialer) = io::split(dialer);
+    let (from_acceptor, to_acceptor) = io::split(acceptor);
     let there = io::copy(from_dialer.take(cut_bytes), to_acceptor);
     let back = io::copy(from_acceptor, to_dialer);
     or(there, back).await.expect("neither end breaks first");
@@ -152,7 +156,8 @@ async fn pass_on(listener: &Listener, to: SocketAddr, cut_bytes: u64) {
 #[test]
 fn a_cut_connection_loses_messages_but_never_damages_or_reorders_them() {
     run(async {
-        let (a, b) = (Node::member(A), Node::member(B));
+        let a = Node::member(A);
+        let b = Node::member(B);
         let listener = listen();
         a.transport.set_peer(B, listener.addr().to_string());
         let cutter = {
@@ -167,7 +172,8 @@ fn a_cut_connection_loses_messages_but_never_damages_or_reorders_them() {
         };
         let last = u64::MAX;
         let has_last = || b.seen.bodies().last().is_some_and(|body| numbered(last) == *body);
-        let (start, mut number) = (Instant::now(), 0);
+        let start = Instant::now();
+        let mut number = 0;
         while a.seen.turns.borrow().len() < 11 {
             assert!(start.elapsed() < DEADLINE, "timed out: five cuts, six times up");
             a.send(B, &numbered(number));
@@ -195,7 +201,8 @@ fn numbered(number: u64) -> Bytes {
 #[test]
 fn a_link_comes_up_once_both_ends_have_joined_the_cluster() {
     run(async {
-        let (a, b) = (Node::outsider(A), Node::outsider(B));
+        let a = Node::outsider(A);
+        let b = Node::outsider(B);
         a.transport.set_peer(B, b.addr().to_string());
         a.transport.set_cluster(CLUSTER);
         let dialer = non_member(C, Some(CLUSTER));
@@ -210,7 +217,8 @@ fn a_link_comes_up_once_both_ends_have_joined_the_cluster() {
 fn a_peer_that_does_not_read_uses_bounded_memory_and_does_not_block_others() {
     run(async {
         let listener = listen();
-        let (a, c) = (Node::member(A), Node::member(C));
+        let a = Node::member(A);
+        let c = Node::member(C);
         a.transport.set_peer(B, listener.addr().to_string());
         let _never_read = accept_by_hand(&listener, B).await;
         until("the link is up", || a.seen.is_up(B)).await;
@@ -229,7 +237,8 @@ fn a_peer_that_does_not_read_uses_bounded_memory_and_does_not_block_others() {
 #[test]
 fn keepalives_keep_an_idle_link_up_and_are_not_delivered() {
     run(async {
-        let (a, b) = (Node::member(A), Node::member(B));
+        let a = Node::member(A);
+        let b = Node::member(B);
         a.link_to(B, &b).await;
         // A silent link times out meanwhile, which shows that enough time has passed.
         let silent = raw_link(C, &b).await;
@@ -243,7 +252,9 @@ fn keepalives_keep_an_idle_link_up_and_are_not_delivered() {
 #[test]
 fn a_link_follows_its_peer_to_a_new_address_and_resolves_names() {
     run(async {
-        let (a, old, new) = (Node::member(A), Node::member(B), Node::member(B));
+        let a = Node::member(A);
+        let old = Node::member(B);
+        let new = Node::member(B);
         a.link_to(B, &old).await;
         a.transport.set_peer(B, format!("localhost:{}", new.addr().port()));
         let turns = [(B, true), (B, false), (B, true)];
@@ -257,7 +268,9 @@ fn a_link_follows_its_peer_to_a_new_address_and_resolves_names() {
 #[test]
 fn messages_sent_before_a_removal_or_a_shutdown_still_arrive() {
     run(async {
-        let (a, b, c) = (Node::member(A), Node::member(B), Node::member(C));
+        let a = Node::member(A);
+        let b = Node::member(B);
+        let c = Node::member(C);
         a.link_to(B, &b).await;
         a.link_to(C, &c).await;
         assert!(a.send(B, b"you are removed"));

@@ -8,7 +8,8 @@ use super::*;
 fn a_push_pull_brings_one_reply() {
     run(async {
         // A new server asks a member, and learns of the cluster this way.
-        let (a, b) = (Node::outsider(A), Node::member(B));
+        let a = Node::outsider(A);
+        let b = Node::member(B);
         a.transport.push_pull(b.target(), "hello".into());
         assert_eq!(a.replies(1).await, vec![Ok("you said hello".into())]);
         let large = Bytes::from(vec![1; MAX_PUSH_PULL_BYTES - 100]);
@@ -21,7 +22,8 @@ fn a_push_pull_brings_one_reply() {
 #[test]
 fn a_failed_push_pull_reports_the_cause() {
     run(async {
-        let (a, b) = (Node::member(A), Node::member(B));
+        let a = Node::member(A);
+        let b = Node::member(B);
         a.transport.push_pull(b.target(), "decline me".into());
         let declined = "it declined: it closed without a reply".to_owned();
         assert_eq!(a.replies(1).await, vec![Err(declined)]);
@@ -48,7 +50,8 @@ fn a_failed_push_pull_reports_the_cause() {
 #[test]
 fn only_push_pulls_over_the_limit_fail() {
     run(async {
-        let (a, b) = (Node::member(A), Node::member(B));
+        let a = Node::member(A);
+        let b = Node::member(B);
         for _ in 0..MAX_OUTGOING_PUSH_PULLS + 3 {
             a.transport.push_pull(b.target(), "hello".into());
         }
@@ -61,7 +64,8 @@ fn only_push_pulls_over_the_limit_fail() {
 #[test]
 fn packets_come_with_the_address_of_their_sender() {
     run(async {
-        let (a, b) = (Node::outsider(A), Node::outsider(B));
+        let a = Node::outsider(A);
+        let b = Node::outsider(B);
         for i in 0..100_u8 {
             a.transport.send_packet(b.target(), Bytes::from(vec![i; 1 + i as usize]));
         }
@@ -100,7 +104,8 @@ fn a_server_with_several_addresses_sends_from_that_of_the_route_while_it_has_it(
         let host = config.host.clone();
         host.publish(vec![first, second]);
         let a = Node::with(config).expect("a free port");
-        let (b, c) = (Node::outsider(B), Node::at(C, (near, 0).into()).expect("a free port"));
+        let b = Node::outsider(B);
+        let c = Node::at(C, (near, 0).into()).expect("a free port");
         let further = SocketAddr::new(second, a.addr().port()).to_string();
         let source_at = async |peer: &Node| {
             a.transport.send_packet(peer.target(), "ping".into());

@@ -10,7 +10,8 @@ use crate::runtime::Socket;
 #[test]
 fn a_refused_dialer_learns_the_cause() {
     run(async {
-        let (member, outsider) = (Node::member(A), Node::outsider(B));
+        let member = Node::member(A);
+        let outsider = Node::outsider(B);
         let link = |cluster, to| (Purpose::Link, cluster, to);
         assert_eq!(
             refusal(link(Some(FOREIGN_CLUSTER), Some(A)), &member).await,
@@ -37,7 +38,8 @@ fn a_refused_dialer_learns_the_cause() {
 #[test]
 fn a_former_member_learns_of_the_cluster_that_was_forced_from_its_peer() {
     run(async {
-        let (former, forced) = (Node::member(A), Node::outsider(C));
+        let former = Node::member(A);
+        let forced = Node::outsider(C);
         forced.transport.set_cluster(FOREIGN_CLUSTER);
         former.transport.set_peer(B, forced.target());
         until("the dial fails", || former.seen.failed.borrow().contains(&B)).await;
@@ -57,7 +59,8 @@ fn a_former_member_learns_of_the_cluster_that_was_forced_from_its_peer() {
 #[test]
 fn garbage_ends_its_own_connection_and_no_other() {
     run(async {
-        let (a, b) = (Node::member(A), Node::member(B));
+        let a = Node::member(A);
+        let b = Node::member(B);
         a.link_to(B, &b).await;
 
         let mut browser = Socket::connect(&b.addr().into(), DEADLINE).await.expect("it listens");
@@ -102,7 +105,8 @@ fn a_dialer_of_another_version_gets_the_version_in_the_refusal() {
 #[test]
 fn connections_that_never_say_hello_do_not_keep_peers_out() {
     run(async {
-        let (a, b) = (Node::member(A), Node::member(B));
+        let a = Node::member(A);
+        let b = Node::member(B);
         let mut idle = Vec::new();
         for _ in 0..=MAX_HANDSHAKES {
             idle.push(Socket::connect(&b.addr().into(), DEADLINE).await.expect("it listens"));
@@ -120,7 +124,8 @@ fn connections_that_never_say_hello_do_not_keep_peers_out() {
 #[test]
 fn links_and_push_pulls_over_their_limits_are_refused_and_open_links_stay_up() {
     run(async {
-        let (a, b) = (Node::member(A), Node::member(B));
+        let a = Node::member(A);
+        let b = Node::member(B);
         a.link_to(B, &b).await;
         let mut others = Vec::new();
         for id in 1..MAX_INBOUND_LINKS as u64 {

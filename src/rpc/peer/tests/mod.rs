@@ -151,7 +151,8 @@ impl Node {
     }
 
     fn with(config: PeerConfig) -> Result<Node, PeerError> {
-        let (id, seen) = (config.node, Rc::new(Seen::default()));
+        let id = config.node;
+        let seen = Rc::new(Seen::default());
         let transport = PeerTransport::start(config, Rc::clone(&seen) as Rc<dyn PeerEvents>)?;
         Ok(Node { id, transport, seen })
     }

@@ -38,8 +38,8 @@ impl Ca {
     }
 
     fn sign(&self, common_name: &str, host: &str) -> TlsConfig {
-        let (mut params, key) =
-            (CertificateParams::new([host.to_owned()]).unwrap(), KeyPair::generate().unwrap());
+        let mut params = CertificateParams::new([host.to_owned()]).unwrap();
+        let key = KeyPair::generate().unwrap();
         params.distinguished_name.push(DnType::CommonName, common_name);
         params.serial_number = Some(SERIAL.into());
         TlsConfig {
@@ -75,7 +75,8 @@ fn node(node: NodeId, tls: &TlsConfig) -> Node {
 }
 
 async fn connects(dialer: &TlsConfig, acceptor: &TlsConfig) -> bool {
-    let (a, b) = (node(A, dialer), node(B, acceptor));
+    let a = node(A, dialer);
+    let b = node(B, acceptor);
     a.transport.push_pull(b.target(), Bytes::from_static(b"hello"));
     let reply = a.replies(1).await.remove(0);
     a.transport.shutdown().await;
@@ -86,7 +87,8 @@ async fn connects(dialer: &TlsConfig, acceptor: &TlsConfig) -> bool {
 #[test]
 fn each_rule_admits_a_peer_or_refuses_it_in_both_directions() {
     run(async {
-        let (ca, other_ca) = (Ca::new(), Ca::new());
+        let ca = Ca::new();
+        let other_ca = Ca::new();
         let peer = ca.sign("peer", "127.0.0.1");
         let with = |change: &dyn Fn(&mut TlsConfig)| {
             let mut tls = peer.clone();
@@ -116,7 +118,8 @@ fn each_rule_admits_a_peer_or_refuses_it_in_both_directions() {
         }
         let elsewhere = ca.sign("peer", "127.0.0.2");
         assert!(connects(&elsewhere, &with(&|it| it.peer_rule = PeerRule::DialedAddress)).await);
-        let (dial_cert, dial_key) = (peer.cert.clone(), peer.key.clone());
+        let dial_cert = peer.cert.clone();
+        let dial_key = peer.key.clone();
         assert!(connects(&TlsConfig { dial_cert, dial_key, ..elsewhere }, &peer).await);
     });
 }

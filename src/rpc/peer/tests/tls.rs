@@ -138,12 +138,14 @@ fn plaintext_members_are_reached_while_the_cluster_changes_to_tls() {
     run(async {
         let files = Files::new();
         let tls = Some(&files.settings);
-        let (strict, plaintext) = (member(A, tls), member(B, None));
+        let strict = member(A, tls);
+        let plaintext = member(B, None);
         assert!(!refused(&strict, &plaintext).await.is_empty(), "it never falls back");
         // First, one of three has been restarted; then all; then one without plaintext.
         for (of_b, scheme) in [(None, Scheme::Plaintext), (tls, Scheme::Either), (tls, Scheme::Tls)]
         {
-            let (a, b) = (listening(A, tls, Scheme::Either), listening(B, of_b, scheme));
+            let a = listening(A, tls, Scheme::Either);
+            let b = listening(B, of_b, scheme);
             a.link_to(B, &b).await;
             b.link_to(A, &a).await;
             for (from, to) in [(&a, &b), (&b, &a)] {

@@ -24,7 +24,8 @@ struct Ca {
 
 impl Ca {
     fn new(edit: Edit) -> Ca {
-        let (params, key) = (draft("ca", true, edit), KeyPair::generate().unwrap());
+        let params = draft("ca", true, edit);
+        let key = KeyPair::generate().unwrap();
         let certificate = params.self_signed(&key).unwrap();
         Ca { certificate, issuer: Issuer::new(params, key), leaf_key: KeyPair::generate().unwrap() }
     }
@@ -126,7 +127,8 @@ fn version_1_has_no_host_and_signs_no_other_certificate() {
 
 #[test]
 fn revocations_and_allowed_names_apply_to_both_kinds() {
-    let (ca, day) = (Ca::new(SOUND), date_time_ymd(2020, 1, 1));
+    let ca = Ca::new(SOUND);
+    let day = date_time_ymd(2020, 1, 1);
     let list = rcgen::CertificateRevocationListParams {
         this_update: day,
         next_update: date_time_ymd(2030, 1, 1),
@@ -140,7 +142,8 @@ fn revocations_and_allowed_names_apply_to_both_kinds() {
         }],
         key_identifier_method: rcgen::KeyIdMethod::Sha256,
     };
-    let (list, allowed_common_names) = (list.signed_by(&ca.issuer).unwrap(), vec!["a".into()]);
+    let list = list.signed_by(&ca.issuer).unwrap();
+    let allowed_common_names = vec!["a".into()];
     let config =
         TlsConfig { trusted_ca: given(), crl: given(), allowed_common_names, ..Default::default() };
     let server = Verifier::new(&config, ca.certificate.pem().as_bytes(), list.der()).unwrap();
@@ -186,7 +189,8 @@ fn handshake(
 #[test]
 fn each_end_of_a_handshake_needs_the_key_of_its_certificate() {
     let ca = Ca::new(LASTING);
-    let (own, other) = (&ca.leaf_key, &KeyPair::generate().unwrap());
+    let own = &ca.leaf_key;
+    let other = &KeyPair::generate().unwrap();
     let refused = Err(rustls::CertificateError::BadSignature.into());
     for leaf in &ca.leaves(LASTING) {
         for version in rustls::ALL_VERSIONS {
@@ -212,7 +216,8 @@ struct Case {
 
 impl Case {
     fn verdict(&self) -> Result<(), String> {
-        let (trusted, shown) = (self.trusted.as_bytes(), pem::certificates(self.shown.as_bytes())?);
+        let trusted = self.trusted.as_bytes();
+        let shown = pem::certificates(self.shown.as_bytes())?;
         let config = TlsConfig { trusted_ca: given(), ..TlsConfig::default() };
         let verified = match ServerName::try_from(&*self.host) {
             Ok(host) => server_verifier(trusted)?
@@ -230,7 +235,8 @@ impl Case {
 #[ignore = "needs Go; run `make x509`"]
 fn verdicts_agree_with_go() {
     let lines = std::fs::read_to_string(std::env::var("MOKV_CHAINS").unwrap()).unwrap();
-    let (mut counts, mut wrong) = (BTreeMap::<_, u32>::new(), BTreeMap::new());
+    let mut counts = BTreeMap::<_, u32>::new();
+    let mut wrong = BTreeMap::new();
     for line in lines.lines() {
         let case: Case = serde_json::from_str(line).unwrap();
         let verdict = case.verdict();

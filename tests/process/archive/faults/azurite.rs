@@ -37,7 +37,8 @@ fn sas(permissions: &str, year: u32) -> String {
 async fn start() -> (Site, Service) {
     let mut site = Site::start(None, None).await;
     site.archivers = [None, None];
-    let (dir, port) = (site.cluster.directory(), free_ports(1)[0]);
+    let dir = site.cluster.directory();
+    let port = free_ports(1)[0];
     let certificate = certify(dir);
     let line = format!(
         "--blobPort {port} --disableTelemetry --inMemoryPersistence --oauth basic \
@@ -85,7 +86,8 @@ async fn two_archivers_are_killed_and_resume_and_a_restore_by_time_equals_the_so
     site.archive.env.push(("AZURE_STORAGE_KEY", BASE64_STANDARD.encode(SECRET) + "\n"));
     site.start_archivers();
     site.archive.until_has(1, 1).await;
-    let (observed, client) = (Observed::default(), site.client());
+    let observed = Observed::default();
+    let client = site.client();
     let kills = async {
         for killed in [0..1, 1..2, 0..2] {
             site.archivers[killed].fill_with(|| None);
@@ -123,7 +125,8 @@ async fn two_archivers_are_killed_and_resume_and_a_restore_by_time_equals_the_so
 #[tokio::test]
 #[ignore = "needs Azurite; `make azurite` runs it"]
 async fn each_kind_of_credentials_writes_reads_and_prunes() {
-    let ((mut site, _azurite), tokens) = (start().await, token_service());
+    let (mut site, _azurite) = start().await;
+    let tokens = token_service();
     fs::write(site.cluster.directory().join("token"), "of-the-pod").expect("it is writable");
     let identity = vec![
         ("AZURE_AUTHORITY_HOST", format!("{}/", tokens.url)),
@@ -131,7 +134,8 @@ async fn each_kind_of_credentials_writes_reads_and_prunes() {
         ("AZURE_CLIENT_ID", "client".into()),
         ("AZURE_FEDERATED_TOKEN_FILE", "token".into()),
     ];
-    let (client, plain) = (site.client(), site.archive.env.clone());
+    let client = site.client();
+    let plain = site.archive.env.clone();
     for (path, credentials) in [
         ("key", vec![("AZURE_STORAGE_KEY", BASE64_STANDARD.encode(SECRET))]),
         ("identity", identity),
@@ -175,7 +179,9 @@ async fn a_base_of_several_blocks_is_restored_and_wrong_settings_are_named() {
         assert!(!ran.stderr.contains("sig=") && !ran.stderr.contains(&wrong_key), "{ran:?}");
     }
 
-    let (client, mut prng, mut last) = (site.client(), Prng::new(1), 0);
+    let client = site.client();
+    let mut prng = Prng::new(1);
+    let mut last = 0;
     for key in 0..17 {
         let value = Vec::from_iter((0..1 << 17).flat_map(|_| prng.next_u64().to_le_bytes()));
         last = client.set(key.to_string(), value).await.expect("it serves");

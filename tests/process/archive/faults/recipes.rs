@@ -43,14 +43,16 @@ fn stored(path: &Path) -> Vec<String> {
 #[ignore = "needs MinIO; `make archive` runs it"]
 async fn each_upload_has_a_checksum_and_is_encrypted_as_the_variables_say() {
     let mut site = Site::start(None, Some("https")).await;
-    let (client, plain) = (site.client(), site.archive.env.clone());
+    let client = site.client();
+    let plain = site.archive.env.clone();
     for (path, variables, has_checksum, is_encrypted) in [
         ("default", &[][..], true, false),
         ("bare", &[("AWS_REQUEST_CHECKSUM_CALCULATION", "when_required")], false, false),
         ("kms", &KMS, true, true),
         ("managed", &[("AWS_SERVER_SIDE_ENCRYPTION", "AES256")], true, true),
     ] {
-        (site.archive.url, site.archivers) = (format!("s3://bucket/{path}"), [None, None]);
+        site.archive.url = format!("s3://bucket/{path}");
+        site.archivers = [None, None];
         site.archive.env.extend(variables.iter().map(|(name, it)| (*name, (*it).to_owned())));
         site.start_archivers();
         site.archive.env = plain.clone();
@@ -77,7 +79,9 @@ async fn each_upload_has_a_checksum_and_is_encrypted_as_the_variables_say() {
 #[ignore = "needs MinIO; `make archive` runs it"]
 async fn a_locked_bucket_takes_a_base_of_several_parts_and_names_wrong_settings() {
     let mut site = Site::start(None, Some("https")).await;
-    let (client, mut prng, mut last) = (site.client(), Prng::new(1), 0);
+    let client = site.client();
+    let mut prng = Prng::new(1);
+    let mut last = 0;
     for key in 0..40 {
         let value = Vec::from_iter((0..1 << 17).flat_map(|_| prng.next_u64().to_le_bytes()));
         last = client.set(key.to_string(), value).await.expect("it serves");
@@ -107,7 +111,9 @@ async fn a_locked_bucket_takes_a_base_of_several_parts_and_names_wrong_settings(
 async fn an_etcd_with_an_oversized_key_is_saved_rebuilt_and_has_its_mistakes_undone() {
     for program in ["ETCD", "ETCD_3_4"] {
         let site = Site::start(Some(program), Some("https")).await;
-        let (client, archive, endpoint) = (site.client(), &site.archive, &site.endpoints[0]);
+        let client = site.client();
+        let archive = &site.archive;
+        let endpoint = &site.endpoints[0];
         let run = async |line: &str| archive.run(&format!("{line} --endpoints {endpoint}")).await;
         let values = async || {
             Vec::from_iter(
@@ -120,7 +126,8 @@ async fn an_etcd_with_an_oversized_key_is_saved_rebuilt_and_has_its_mistakes_und
             .txn(puts.into_iter().fold(TxnRequest::new(), TxnRequest::then))
             .await
             .expect("it serves");
-        let (whole, before) = (state(&client).await.expect("it serves"), values().await);
+        let whole = state(&client).await.expect("it serves");
+        let before = values().await;
         run("snapshot save old.db").await.ok();
         for from in [" --from URL", " --from new.db", ""] {
             client.delete_prefix("app/").await.expect("it serves");

@@ -195,7 +195,8 @@ impl Disk for Folder {
     }
 
     fn read_at(&self, file: FileName, offset: u64, len_bytes: usize) -> io::Result<Vec<u8>> {
-        let (mut file, mut bytes) = (File::open(self.0.join(file.to_string()))?, Vec::new());
+        let mut file = File::open(self.0.join(file.to_string()))?;
+        let mut bytes = Vec::new();
         file.seek(SeekFrom::Start(offset))?;
         file.take(len_bytes as u64).read_to_end(&mut bytes).map(|_| bytes)
     }

@@ -118,7 +118,8 @@ struct Read {
 
 impl Editor<'_> {
     fn stale_read(mut self, prng: &mut Prng) -> Option<()> {
-        let (writes, reads) = (self.writes(), self.reads());
+        let writes = self.writes();
+        let reads = self.reads();
         let old_for = |read: &Read| {
             let before =
                 writes.iter().filter(|w| w.key == read.key && w.answered_us < read.called_us);
@@ -137,7 +138,8 @@ impl Editor<'_> {
     }
 
     fn lost_write(mut self, prng: &mut Prng) -> Option<()> {
-        let (writes, reads) = (self.writes(), self.reads());
+        let writes = self.writes();
+        let reads = self.reads();
         let is_missed = |write: &Write| {
             let found = write.found();
             reads
@@ -156,7 +158,8 @@ impl Editor<'_> {
     fn future_read(mut self, prng: &mut Prng) -> Option<()> {
         let writes = self.writes();
         let (read, write) = self.pair(prng, |read| {
-            let (key, answered_us) = (read.key, read.answered_us);
+            let key = read.key;
+            let answered_us = read.answered_us;
             let later = writes.iter().copied();
             later
                 .filter(|w| w.key == key && w.value.is_some() && answered_us < w.called_us)
@@ -174,7 +177,8 @@ impl Editor<'_> {
     }
 
     fn resurrection(mut self, prng: &mut Prng) -> Option<()> {
-        let (writes, reads) = (self.writes(), self.reads());
+        let writes = self.writes();
+        let reads = self.reads();
         let victim = pick(reads.into_iter().filter(|read| read.found.is_some()).collect(), prng)?;
         let (_, found_at) = victim.found?;
         let older = writes
@@ -246,7 +250,8 @@ impl Editor<'_> {
     }
 
     fn lost_delete(mut self, prng: &mut Prng) -> Option<()> {
-        let (writes, reads) = (self.writes(), self.reads());
+        let writes = self.writes();
+        let reads = self.reads();
         let missing = reads.into_iter().filter(|read| read.found.is_none());
         let read = pick(missing.collect(), prng)?;
         let before = writes.iter().filter(|w| w.key == read.key && w.answered_us < read.called_us);
@@ -259,7 +264,8 @@ impl Editor<'_> {
 
     fn revision_reused(self, prng: &mut Prng) -> Option<()> {
         let writes = self.writes();
-        let (one, other) = (pick(writes.clone(), prng)?, pick(writes, prng)?);
+        let one = pick(writes.clone(), prng)?;
+        let other = pick(writes, prng)?;
         let (_, answer) = self.history.operations[one.id].returned.as_mut()?;
         *answer = Return::Written(other.revision);
         (one.id != other.id).then_some(())
@@ -274,7 +280,8 @@ impl Editor<'_> {
     }
 
     fn not_done_is_read(self, prng: &mut Prng) -> Option<()> {
-        let (writes, reads) = (self.writes(), self.reads());
+        let writes = self.writes();
+        let reads = self.reads();
         let is_found = |w: &Write| w.value.is_some() && reads.iter().any(|r| r.found == w.found());
         let write = pick(writes.into_iter().filter(is_found).collect(), prng)?;
         let (_, answer) = self.history.operations[write.id].returned.as_mut()?;
@@ -348,7 +355,8 @@ impl Write {
             Call::Delete { key } => (key, None),
             _ => return None,
         };
-        let (revision, called_us) = (*revision, operation.invoked_us);
+        let revision = *revision;
+        let called_us = operation.invoked_us;
         Some(Write { id, key, value, revision, called_us, answered_us })
     }
 

@@ -146,7 +146,8 @@ fn base64_may_have_line_breaks_and_other_text_keeps_its_own() {
 fn an_election_is_observed_and_a_deadline_ends_a_wait() {
     let server = Server::start(Limits::default());
     let [mut client, mut observer] = [(); 2].map(|()| connect(&server));
-    let (name, soon) = (r#"{"name":"YQ=="}"#, ["Grpc-Timeout: 20m"]);
+    let name = r#"{"name":"YQ=="}"#;
+    let soon = ["Grpc-Timeout: 20m"];
     let late = "{\"error\":{\"code\":4,\"message\":\"context deadline exceeded\"}}\n".to_owned();
     assert_eq!(observer.request("POST /v3/election/observe", &soon, name).response(), (504, late));
     observer.post("election/observe", name);

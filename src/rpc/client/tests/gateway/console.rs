@@ -101,7 +101,8 @@ fn leases_are_listed_in_pages_by_their_unsigned_id() {
     assert_eq!([0, 1, 2].map(|at| &leases[at]["first_key"]), [&json!("YQ=="), &cut, &Value::Null]);
     let first = &leases[0];
     assert_eq!([&first["granted_ttl"], &first["keys"]], [&json!("600"), &json!(1)]);
-    let (mut pages, mut from) = (Vec::new(), json!(0));
+    let mut pages = Vec::new();
+    let mut from = json!(0);
     while !from.is_null() {
         let request = json!({ "from": from, "limit": 2 }).to_string();
         let page = client.post("mokv/leases", &request).success();

@@ -32,7 +32,8 @@ async fn post(
 
 /// Reads up to the end of a line or of the body.
 async fn message(response: &mut Response<RecvStream>) -> Value {
-    let (body, mut json) = (response.body_mut(), Vec::new());
+    let body = response.body_mut();
+    let mut json = Vec::new();
     while !json.ends_with(b"\n")
         && let Some(data) = body.data().await.transpose().unwrap()
     {
@@ -106,7 +107,8 @@ fn a_refused_upload_is_reset_only_after_a_tick() {
     run(async {
         let client = handshake(&server).await;
         let request = Request::put("http://server/kv/a").header("content-length", 1 << 30);
-        let (mut ready, began) = (client.clone().ready().await.unwrap(), Instant::now());
+        let mut ready = client.clone().ready().await.unwrap();
+        let began = Instant::now();
         let (response, mut stream) = ready.send_request(request.body(()).unwrap(), false).unwrap();
         assert_eq!(response.await.unwrap().status(), 413);
         assert_eq!(poll_fn(|cx| stream.poll_reset(cx)).await.unwrap(), h2::Reason::NO_ERROR);

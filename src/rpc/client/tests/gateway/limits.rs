@@ -70,7 +70,8 @@ fn large_requests_wait_for_admission() {
 #[test]
 fn an_idle_connection_is_evicted_before_a_watch() {
     let server = Server::start(Limits { max_connections: 2, min_idle_ms: 0, ..Limits::default() });
-    let (mut watch, mut idle) = (watch(&server), connect(&server));
+    let mut watch = watch(&server);
+    let mut idle = connect(&server);
     assert_eq!(idle.request("GET /none", &[], "").response().0, 404);
     connect(&server).post("kv/put", KEY).success();
     assert_eq!(idle.rest(), "");
@@ -81,7 +82,8 @@ fn an_idle_connection_is_evicted_before_a_watch() {
 #[test]
 fn a_shutdown_ends_watches_and_lets_other_calls_finish() {
     let server = Server::start(Limits { drain_ms: 60_000, ..Limits::default() });
-    let (mut watch, mut idle) = (watch(&server), connect(&server));
+    let mut watch = watch(&server);
+    let mut idle = connect(&server);
     idle.post("kv/range", KEY).success();
     let mut unfinished = begin_put(&server, KEY.len());
     let stopping = std::thread::spawn(|| server.stop());

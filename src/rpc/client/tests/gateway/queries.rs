@@ -16,7 +16,8 @@ impl Client {
 fn a_list_has_any_bytes_in_the_form_of_an_export() {
     let server = Server::start(Limits::default());
     let mut client = connect(&server);
-    let (text, binary) = ("<b>\"\\\0€𝄞".repeat(9_000), STANDARD.encode([0xff; 40_001]));
+    let text = "<b>\"\\\0€𝄞".repeat(9_000);
+    let binary = STANDARD.encode([0xff; 40_001]);
     client.ask("PUT /kv/%22%3C", &[], &text);
     client.ask("PUT /kv/a", &[], "");
     client.post("kv/put", &json!({"key": "//8=", "value": binary}).to_string()).success();

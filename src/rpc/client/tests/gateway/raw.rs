@@ -181,7 +181,8 @@ fn only_a_whole_body_within_the_limit_is_stored() {
         assert_eq!(client.head().0, status);
         client
     };
-    let (chunked, half) = ("Transfer-Encoding: chunked", "v".repeat(limit / 2 - 16));
+    let chunked = "Transfer-Encoding: chunked";
+    let half = "v".repeat(limit / 2 - 16);
     assert_eq!(
         begin(chunked, 100).send_chunk(&half).send_chunk(&half).send_chunk("").head().0,
         204
