@@ -1,11 +1,10 @@
 //! Parses and prints the durations of flags, settings and queries.
 //!
-//! jiff's format for durations is not used, because it rejects spellings that users have in their files: `1.5d`,
-//! `30s1m`, `1.5h30m`, and months or years without a date to count from.
+//! jiff's duration parser is not used, because it rejects spellings that appear in users' configuration files: `1.5d`, `30s1m`, `1.5h30m`, and months or years without a reference date.
 
 use std::time::Duration;
 
-/// The longest duration. A `grpc-timeout` can carry it, and no deadline overflows.
+/// The longest accepted duration. It fits in a `grpc-timeout` header, and adding it to the current time does not overflow.
 const MAX: Duration = Duration::from_secs(60 << 32);
 
 /// The length and the names of each unit, longest first. The first name is the one that is printed.
@@ -46,7 +45,7 @@ pub fn parse(text: &str) -> Option<Duration> {
     }
 }
 
-/// Returns the length of a decimal number of units. It must be a whole number of nanoseconds.
+/// Converts one term, such as `1.5` with the unit `s`, to nanoseconds. Returns `None` if the term is invalid or is not a whole number of nanoseconds.
 fn term_ns(number: &str, unit: &str) -> Option<u128> {
     let is_unit = |name: &&str| name.eq_ignore_ascii_case(unit);
     let (length, _) = UNITS.iter().find(|(_, names)| names.iter().any(is_unit))?;
@@ -70,7 +69,7 @@ pub fn parse_or_seconds(text: &str) -> Option<Duration> {
     parse(&format!("{text}{unit}"))
 }
 
-/// Returns a text that [`parse`] reads as `duration`, such as `1m 30s` or `7days`.
+/// Formats `duration` so that [`parse`] reads it back, such as `1m 30s` or `7days`.
 #[must_use]
 pub fn format(duration: Duration) -> String {
     let mut terms = Vec::new();

@@ -1,4 +1,4 @@
-//! Keeps users' bytes text, in terminals and in logs.
+//! Escapes user-supplied bytes, so that they cannot inject control sequences into terminals or logs.
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
@@ -6,13 +6,14 @@ use std::io::{self, Write};
 
 use serde::Serialize;
 
-/// Writes one JSON value on a line of its own, without any control character.
+/// Writes one JSON value on its own line, with all control characters escaped.
 pub fn write_json(out: &mut impl Write, value: &impl Serialize) -> io::Result<()> {
     let text = serde_json::to_string(value)?;
     if text.bytes().all(|byte| byte < 0x7f) {
         return out.write_all((text + "\n").as_bytes());
     }
-    // serde escapes only the controls of ASCII. The others can only be within strings.
+
+    // serde escapes only ASCII control characters. Any others can only occur within JSON strings, where a `\u` escape is valid.
     let mut written = 0;
     for (at, control) in text.char_indices().filter(|(_, c)| is_control(*c)) {
         write!(out, "{}\\u{:04x}", &text[written..at], u32::from(control))?;
@@ -21,13 +22,12 @@ pub fn write_json(out: &mut impl Write, value: &impl Serialize) -> io::Result<()
     writeln!(out, "{}", &text[written..])
 }
 
-/// Escapes bytes for a terminal or a field between tabs: control characters, backslashes and
-/// invalid UTF-8 become `\n`, `\t`, `\\` or `\xNN`. So no value can move the cursor or add a line.
+/// Escapes bytes for a terminal or a tab-separated field. Control characters, backslashes and invalid UTF-8 become `\n`, `\t`, `\\` or `\xNN`, so a value cannot move the cursor or add a line.
 pub fn escape(bytes: &[u8]) -> Cow<'_, str> {
     escape_except(bytes, "")
 }
 
-/// Does the same, but leaves the characters of `kept` as they are.
+/// Escapes bytes like [`escape`], but leaves the characters in `kept` unchanged.
 pub fn escape_except<'a>(bytes: &'a [u8], kept: &str) -> Cow<'a, str> {
     let is_plain = |text: &str| text.chars().all(|c| !is_control(c) && c != '\\');
     if let Ok(text) = std::str::from_utf8(bytes)
@@ -35,6 +35,7 @@ pub fn escape_except<'a>(bytes: &'a [u8], kept: &str) -> Cow<'a, str> {
     {
         return Cow::Borrowed(text);
     }
+
     let mut escaped = String::with_capacity(bytes.len() + 8);
     for chunk in bytes.utf8_chunks() {
         for c in chunk.valid().chars() {
@@ -52,7 +53,7 @@ pub fn escape_except<'a>(bytes: &'a [u8], kept: &str) -> Cow<'a, str> {
     Cow::Owned(escaped)
 }
 
-/// Returns whether a character controls a terminal, or the direction of the text around it.
+/// Returns whether `c` is a terminal control character or a Unicode bidirectional control, which reorders the text around it.
 fn is_control(c: char) -> bool {
     c.is_control()
         || matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')

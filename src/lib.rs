@@ -6,7 +6,7 @@
 
 mod aligned;
 pub mod backup;
-// It belongs to the binary, so that an edit in it compiles nothing else.
+// `cli` is normally compiled as part of the binary, so that editing it does not rebuild the library. Only the fuzz targets need it here.
 #[cfg(feature = "fuzz")]
 pub mod cli;
 pub mod duration;
@@ -20,7 +20,7 @@ pub mod rpc;
 pub mod runtime;
 pub mod server;
 pub mod service;
-// The crate in tests/support depends on this one and is not published, so two of its files are shared.
+// Unit tests cannot depend on the crate in tests/support, which depends on this crate and is not published. They include two of its files by path instead.
 #[cfg(test)]
 #[path = "../tests/support/skip.rs"]
 pub mod skip;

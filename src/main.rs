@@ -1,4 +1,4 @@
-//! The `mokv` program: a server, a local cluster, and the commands of a client.
+//! The entry point of the `mokv` binary, which runs a server, a local cluster, or a client command.
 
 #[allow(unreachable_pub, reason = "the library exports it to the fuzz targets")]
 mod cli;
@@ -16,19 +16,19 @@ use nix::sys::signal::{SigHandler, Signal, signal};
 use tikv_jemallocator::Jemalloc;
 use tracing::Level;
 
-/// The C library's allocator needs more time for large buffers, and more memory for small versions.
+/// jemalloc replaces the C library's allocator, which is slower for large buffers and uses more memory for the store's many small allocations.
 #[global_allocator]
 static ALLOCATOR: Jemalloc = Jemalloc;
 
-/// Unused memory goes back to the system after a second, whatever its size. Large allocations get no page
-/// of padding. Where transparent huge pages are always on, as in Debian, the kernel would fill the returned gaps
-/// again, and the server would pass its memory limit and refuse puts for good.
+/// jemalloc's options. Unused memory is returned to the system after one second, whatever the size of the allocation. Large allocations get no extra page of padding.
+///
+/// Transparent huge pages are disabled. Where they are always on, as in Debian, the kernel would fill the returned memory again. The server would then exceed its memory limit and reject puts permanently.
 #[unsafe(export_name = "_rjem_malloc_conf")]
 #[allow(unsafe_code, reason = "jemalloc reads its options from this symbol")]
 static ALLOCATOR_OPTIONS: &[u8; 73] =
     b"dirty_decay_ms:1000,oversize_threshold:0,cache_oblivious:false,thp:never\0";
 
-/// The longest time between a panic and the end of the process.
+/// The maximum time that reporting a panic may take before the process aborts anyway.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
 fn main() -> ExitCode {
@@ -38,19 +38,18 @@ fn main() -> ExitCode {
     cli::main().into()
 }
 
-/// Restores the default action of SIGCHLD. If the parent ignores that signal, this process inherits it. The kernel
-/// then discards the exit status of each child, and every wait for one fails.
+/// Restores the default action of SIGCHLD. If the parent ignores that signal, this process inherits the setting. The kernel would then discard the exit status of each child, and waiting for a child would fail.
 #[allow(unsafe_code, reason = "no safe function sets the action of a signal")]
 fn keep_exit_statuses() {
-    // SAFETY: this installs no handler, and the previous action is not used. It fails only under a filter.
+    // SAFETY: this installs no handler, and the previous action is not used. The call can only fail under a system call filter.
     let _ = unsafe { signal(Signal::SIGCHLD, SigHandler::SigDfl) };
 }
 
-/// Aborts the process when any thread panics: a server must not run on with a broken invariant.
+/// Aborts the process when any thread panics, because a server must not keep running with a broken invariant.
 fn abort_on_panic() {
     let report = panic::take_hook();
     panic::set_hook(Box::new(move |info| {
-        // The report blocks if stderr does.
+        // Writing the report blocks if stderr is blocked, so a watchdog thread aborts after a timeout.
         let _ = thread::Builder::new().spawn(|| {
             thread::sleep(REPORT_TIMEOUT);
             process::abort();
@@ -65,7 +64,7 @@ fn abort_on_panic() {
     }));
 }
 
-/// Reports a panic as an error. The lines of the standard report would have the level info.
+/// Writes a panic to the systemd journal at the error level. The journal would log Rust's default panic output at the info level.
 fn report_to_journal(info: &PanicHookInfo<'_>) {
     let mut text = format!("thread '{}' {info}\n", thread::current().name().unwrap_or("<unnamed>"));
     let backtrace = Backtrace::capture();
@@ -84,7 +83,7 @@ mod tests {
 
     use super::*;
 
-    /// No input makes the program panic, so this test runs itself as a process that does.
+    /// No input makes the real program panic, so this test starts its own binary as a child process that panics.
     #[test]
     fn each_line_of_a_panic_is_an_error_in_the_journal() {
         if env::var_os("PANICS").is_some() {

@@ -1,11 +1,10 @@
 //! The messages of `proto/`, as prost generates them.
 //!
-//! The log holds transactions in the form in which clients send them, and snapshots hold keys as
-//! [`mvccpb::KeyValue`]. So field numbers are a format on disk, too.
+//! The log stores transactions as the protobuf messages that clients send, and snapshots store keys as [`mvccpb::KeyValue`]. The field numbers are therefore also part of the on-disk format.
 
 #![allow(missing_docs, unreachable_pub, clippy::all)]
 
 include!(concat!(env!("OUT_DIR"), "/proto.rs"));
 
-/// The encoded `FileDescriptorSet` of all files.
+/// The encoded `FileDescriptorSet` of all proto files.
 pub(crate) const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));

@@ -1,9 +1,7 @@
 //! The epoll back end: tokio's sockets, timers and blocking threads, under a scheduler with
 //! priorities.
 //!
-//! tokio runs tasks in the order of their wakes, so a heartbeat would wait for thousands of
-//! connections. Here each priority has a run queue. One tokio task serves the queues in rounds,
-//! each until it is empty or has used its time slices.
+//! tokio runs tasks in the order in which they are woken, so a heartbeat could wait behind thousands of connections. This module therefore keeps one run queue per priority. A single tokio task serves the queues in rounds, each until it is empty or has used up its time slices.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -20,9 +18,9 @@ use super::{Priority, with_disk_threads};
 
 /// The time after which a busy run queue pauses, so that the scheduler can look for new I/O.
 const SLICE_TIME: Duration = Duration::from_micros(1500);
-/// The CPU shares for which a run queue gets one slice in each round.
+/// A run queue gets one time slice per round for every this many CPU shares of its priority.
 const SHARES_PER_SLICE: u16 = 100;
-/// No further round begins after this time before the scheduler has looked for new I/O.
+/// The scheduler polls for new I/O before the next round if it has not done so for this long.
 const IO_INTERVAL: Duration = Duration::from_millis(1);
 
 thread_local! {
@@ -31,7 +29,7 @@ thread_local! {
     static SLICE: Cell<Option<(Priority, Instant)>> = const { Cell::new(None) };
 }
 
-/// Has a lock because other threads wake tasks, too.
+/// Runs the tasks of one executor by priority. The queues are behind a lock because other threads can wake tasks too.
 #[derive(Default)]
 struct Scheduler(Mutex<Queues>);
 
@@ -46,7 +44,7 @@ pub(super) fn run<T>(main: impl Future<Output = T>) -> io::Result<T> {
     let tokio = with_disk_threads().enable_all().build()?;
     let scheduler = Arc::new(Scheduler::default());
     SCHEDULER.set(Some(Arc::clone(&scheduler)));
-    // The time slices replace tokio's budget of operations.
+    // `unconstrained` disables tokio's cooperative budget, because the time slices already limit how long tasks run.
     let scheduling = tokio.spawn(tokio::task::unconstrained(scheduler.run()));
     let panicked = async {
         let error = scheduling.await.expect_err("only a panic ends the scheduler");
@@ -57,7 +55,7 @@ pub(super) fn run<T>(main: impl Future<Output = T>) -> io::Result<T> {
     Ok(output)
 }
 
-/// Returns whether this thread's executor has this back end.
+/// Returns whether this thread's executor uses the epoll back end.
 pub(super) fn is_current() -> bool {
     SCHEDULER.with_borrow(Option::is_some)
 }
@@ -100,7 +98,7 @@ impl Scheduler {
             }
 
             for priority in Priority::ALL {
-                // All tasks of a worker have one priority, so its sockets must not wait for the end of a round.
+                // Poll for I/O between slices. On a worker executor all tasks have the same priority, so its sockets would otherwise wait for a whole round.
                 let mut slices = priority.shares() / SHARES_PER_SLICE;
                 while self.run_slice(priority) && slices > 1 {
                     slices -= 1;
@@ -125,7 +123,7 @@ impl Scheduler {
         .await
     }
 
-    /// Runs the tasks of a queue until none is left or the slice is over. Returns whether it is over.
+    /// Runs the tasks of one priority until their queue is empty or the time slice ends. Returns true if the slice has ended.
     fn run_slice(&self, priority: Priority) -> bool {
         let next = || self.queues().runnable[priority as usize].pop_front();
         SLICE.set(Some((priority, Instant::now() + SLICE_TIME)));

@@ -14,15 +14,14 @@ use super::ring::{Request, Ring};
 use super::{private, unblock, uring};
 use crate::aligned::{ALIGN_BYTES, aligned};
 
-/// The largest write of zeros that needs no buffer.
+/// The size of the shared mapping of zeros. Writing up to this many zeros needs no allocation.
 const ZEROS_BYTES: usize = 4 << 20;
 /// The pause before a transfer is repeated after `EAGAIN` or `EINTR`.
 const RETRY_PAUSE: Duration = Duration::from_millis(1);
 
-/// An open file. Both back ends open it with the same flags, so its writes are equally durable.
+/// A file that is open for direct I/O. Both back ends open it with the same flags, so writes are equally durable on both.
 ///
-/// It has a shared lock (flock). A write in the ring can outlast a killed process, but keeps its file open.
-/// So the lock is free only once all writes have ended.
+/// The file is held under a shared `flock`. An io_uring write can still be in flight after its process was killed, but it keeps the file open. The lock is therefore released only once all writes have ended, and the next process can wait for that.
 pub(crate) struct File {
     file: Arc<fs::File>,
     /// The device and the inode.
@@ -30,10 +29,10 @@ pub(crate) struct File {
 }
 
 impl File {
-    /// `O_DSYNC`. rustix's `OFlags::DSYNC` is `O_SYNC`, with which each write also commits the journal.
+    /// The real `O_DSYNC` flag. rustix's `OFlags::DSYNC` has the value of `O_SYNC`, with which each write would also commit the filesystem's journal.
     pub(crate) const DSYNC: OFlags = OFlags::from_bits_retain(libc::O_DSYNC.cast_unsigned());
 
-    /// Opens a file for reading and writing. `flags` are added to those of `open`.
+    /// Opens a file for reading and writing, with the additional `flags`.
     pub(crate) async fn open(path: &Path, flags: OFlags) -> io::Result<File> {
         let path = path.to_owned();
         let open = move || {
@@ -65,7 +64,7 @@ impl File {
             match Request::write(Arc::clone(&self.file), buffer.clone(), offset).await {
                 Ok(written) if written == padded_bytes => return Ok(()),
                 Err(error) if !is_transient(&error) => return Err(error),
-                // A blocking call completes the write, or names the cause, such as a full disk.
+                // After a short or interrupted write, fall back to a blocking call. It either completes the write or returns the real error, such as a full disk.
                 _ => {}
             }
         }
@@ -86,14 +85,14 @@ impl File {
         unblock(move || read_into(buffer, &file, offset, len_bytes)).await
     }
 
-    /// Opens a file, and reads from its device as [`read_at`](File::read_at) does.
+    /// Opens a file and reads from it like [`read_at`](File::read_at). It bypasses the page cache where possible, so that the bytes come from the device.
     pub(crate) async fn read_once(path: &Path, offset: u64, len_bytes: usize) -> io::Result<Bytes> {
         let path = path.to_owned();
         let buffer = read_buffer(offset, len_bytes);
         unblock(move || {
             let file = fs::File::open(path)?;
             if !enable_direct_io(&file) {
-                // The read is still correct if the cached pages stay.
+                // Ignore a failure to drop the cached pages: the read still returns correct data.
                 let _ = fadvise(&file, 0, None, Advice::DontNeed);
             }
             read_into(buffer, &file, offset, len_bytes)
@@ -102,8 +101,7 @@ impl File {
     }
 }
 
-/// Passes new writes to the kernel now. In the ring they otherwise wait until the executor is idle, or its time
-/// slice is over. On epoll they never wait.
+/// Submits this executor's queued writes to the kernel immediately. On io_uring they would otherwise wait until the executor is idle or its time slice ends. On epoll this does nothing, because writes are never queued.
 pub(crate) fn submit_writes() {
     uring::try_with_ring(Ring::submit_writes);
 }
@@ -119,7 +117,7 @@ fn write_whole(file: &impl FileExt, bytes: &[u8], offset: u64) -> io::Result<()>
     Ok(())
 }
 
-/// Repeats a blocking call while its error is transient. If that never ends, the disk counts as hung.
+/// Repeats a blocking call while its error is transient. There is no retry limit: the server detects an endless retry as a hung disk.
 fn retry<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     loop {
         match call() {
@@ -133,20 +131,20 @@ fn is_transient(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted)
 }
 
-/// Sets `O_DIRECT`, unless the kernel refuses it or reports sectors above [`ALIGN_BYTES`].
+/// Sets `O_DIRECT` and returns true, unless the kernel rejects it or requires an alignment above [`ALIGN_BYTES`].
 fn enable_direct_io(file: &fs::File) -> bool {
-    // The alignments are 0 before Linux 6.1, whose sectors are never larger than a page.
+    // Kernels before Linux 6.1 report an alignment of 0. That is safe to accept, because their sectors are never larger than a page.
     let status = statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN);
     let needed = status.map_or(0, |it| it.stx_dio_offset_align.max(it.stx_dio_mem_align));
     needed as usize <= ALIGN_BYTES && fcntl_setfl(file, OFlags::DIRECT).is_ok()
 }
 
-/// Returns an empty buffer for a read. The caller's thread allocates it, because it will free it.
+/// Returns an empty aligned buffer for a read. Call it on the executor rather than on a disk thread, so that the buffer is allocated and freed by the same thread.
 fn read_buffer(offset: u64, len_bytes: usize) -> BytesMut {
     aligned(block_bytes(offset, len_bytes))
 }
 
-/// Returns the size of the blocks that have these bytes.
+/// Returns the total size of the aligned blocks that contain the `len_bytes` at `offset`.
 fn block_bytes(offset: u64, len_bytes: usize) -> usize {
     ((offset % ALIGN_BYTES as u64) as usize + len_bytes).next_multiple_of(ALIGN_BYTES)
 }
@@ -164,7 +162,7 @@ fn read_into(
     Ok(buffer.freeze().slice(skipped.min(read)..read.min(skipped + len_bytes)))
 }
 
-/// Returns `parts` and their padding in one aligned buffer. It copies them only if they are not that already.
+/// Returns `parts`, padded with zeros, as one aligned buffer. A single part that is already aligned and padded is not copied.
 fn write_buffer(parts: &[Bytes], padded_bytes: usize) -> Bytes {
     match parts {
         [] if padded_bytes <= ZEROS_BYTES => Bytes::from_static(&zeros()[..padded_bytes]),
@@ -183,7 +181,7 @@ fn write_buffer(parts: &[Bytes], padded_bytes: usize) -> Bytes {
     }
 }
 
-/// Returns [`ZEROS_BYTES`] aligned zeros. They need no memory: the kernel maps its one page of zeros for all of them.
+/// Returns [`ZEROS_BYTES`] aligned zeros. They use no memory, because the kernel backs the whole mapping with its shared zero page.
 #[allow(unsafe_code, reason = "the allocator may return used memory, which it would have to fill")]
 fn zeros() -> &'static [u8] {
     static ZEROS: LazyLock<&[u8]> = LazyLock::new(|| {
@@ -209,7 +207,7 @@ mod tests {
     use crate::runtime::{Io, block_on};
     use crate::skip;
 
-    /// The results of the next writes, and the bytes so far.
+    /// A fake file that returns scripted results for the next writes, and records the bytes written so far.
     struct Scripted(RefCell<(Vec<rustix::io::Result<usize>>, String)>);
 
     impl FileExt for Scripted {
@@ -265,7 +263,7 @@ mod tests {
     #[test]
     fn a_write_that_the_ring_ends_with_eagain_is_completed() {
         skip::unless!(skip::io_uring());
-        // The ring does not wait for such a file, but `pwrite` does.
+        // An io_uring write to this non-blocking file fails with `EAGAIN`, while `pwrite` completes it.
         let memory = fs::File::from(memfd_create("test", MemfdFlags::CLOEXEC).unwrap());
         fcntl_setfl(&memory, OFlags::NONBLOCK).unwrap();
         let file = File { file: Arc::new(memory), id: (0, 0) };

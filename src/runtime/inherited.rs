@@ -1,7 +1,6 @@
-//! Lets connections outlast a restart of the program in its own process.
+//! Keeps client connections open when the server restarts itself with `exec`.
 //!
-//! The process has one table of descriptors, so this module has one list. Only a connection from which nothing was
-//! read, and to which nothing was written, can go on in the new program.
+//! File descriptors are process-wide, so the list of these connections is a global. A connection can only be inherited if nothing has been read from it or written to it, because its protocol state does not survive the `exec`.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -14,10 +13,10 @@ use rustix::io::{FdFlags, fcntl_setfd};
 
 use super::net::{Detached, Socket};
 
-/// The descriptors of all [`Kept`].
+/// The file descriptors of all live [`Kept`] guards.
 static KEPT: Mutex<BTreeSet<RawFd>> = Mutex::new(BTreeSet::new());
 
-/// Keeps a connection open through a restart, until it is dropped.
+/// A guard that marks a connection to stay open across a restart by `exec`. Dropping the guard removes the mark.
 pub(crate) struct Kept<'a>(BorrowedFd<'a>);
 
 impl Kept<'_> {
@@ -37,11 +36,9 @@ fn kept() -> MutexGuard<'static, BTreeSet<RawFd>> {
     KEPT.lock().expect("no code panics while it holds this lock")
 }
 
-/// Calls `exec` with the descriptor of a file that lists the kept connections, which the new program gives to
-/// [`inherit`]. Meanwhile no other thread begins to use one.
+/// Makes the marked connections survive an `exec`, and calls `exec` with the descriptor of a file that lists them. The new program passes that descriptor to [`inherit`]. The list stays locked during the call, so no other thread can start using one of the connections.
 ///
-/// If there is no connection, or the list cannot be written, `exec` gets no file. The restart then closes all
-/// connections, and their clients connect again.
+/// If there are no connections, or the list cannot be written, `exec` gets `None`. The restart then closes all connections, and their clients reconnect.
 #[allow(unsafe_code, reason = "the sockets belong to other threads")]
 pub(crate) fn bequeath<T>(exec: impl FnOnce(Option<RawFd>) -> T) -> T {
     let kept = kept();
@@ -51,27 +48,26 @@ pub(crate) fn bequeath<T>(exec: impl FnOnce(Option<RawFd>) -> T) -> T {
     let Ok(list) = write_list(&kept) else { return exec(None) };
 
     for fd in kept.iter() {
-        // SAFETY: each `Kept` borrows its socket, and cannot end without the lock.
+        // SAFETY: each `Kept` borrows its socket, and cannot be dropped while this function holds the lock.
         let socket = unsafe { BorrowedFd::borrow_raw(*fd) };
         fcntl_setfd(socket, FdFlags::empty()).expect("it fails only for a closed descriptor");
     }
     exec(Some(list.as_raw_fd()))
 }
 
-/// Takes the connections in the file `list`, and closes that file.
+/// Takes ownership of the inherited connections that the file `list` names, and closes that file.
 ///
 /// # Safety
-/// [`bequeath`] has made the list in this process, and nothing else has taken it.
+/// `list` must have been created by [`bequeath`] in this process before the `exec`, and must not have been used since.
 #[allow(unsafe_code, reason = "only a number passes to the new program")]
 pub(crate) unsafe fn inherit(list: RawFd) -> Vec<Detached> {
-    // SAFETY: the caller promises that the list and each descriptor in it are open, and have no other owner.
+    // SAFETY: the caller guarantees that the list and each descriptor in it are open, and have no other owner.
     let descriptors = read_list(unsafe { File::from_raw_fd(list) }).unwrap_or_default();
     let sockets = descriptors.into_iter().map(|fd| unsafe { socket2::Socket::from_raw_fd(fd) });
     sockets.filter(|socket| socket.set_cloexec(true).is_ok()).map(Detached).collect()
 }
 
-/// Returns a file in memory with these descriptors, which stays open in the new program. An environment variable
-/// could not hold them all: `exec` fails if one exceeds 128 KiB.
+/// Writes the descriptors to an in-memory file that stays open across `exec`. An environment variable would be too small, because `exec` fails if one exceeds 128 KiB.
 fn write_list(descriptors: &BTreeSet<RawFd>) -> io::Result<File> {
     let mut file = File::from(memfd_create("connections", MemfdFlags::empty())?);
     file.write_all(&Vec::from_iter(descriptors.iter().flat_map(|fd| fd.to_ne_bytes())))?;

@@ -1,4 +1,4 @@
-//! Tasks, timers, sockets and files of one thread, on io_uring or on epoll.
+//! The single-threaded async runtime: tasks, timers, sockets and files, on io_uring or on epoll.
 //!
 //! ```text
 //!              io_uring                          epoll (tokio)
@@ -7,9 +7,7 @@
 //!   files      direct writes through the ring    direct writes on a disk thread
 //! ```
 //!
-//! [`block_on`] turns a thread into an executor. Everything else in this module must be called on
-//! one, and uses its back end. io_uring is the tuned path. epoll serves where io_uring is denied,
-//! as in a default container.
+//! [`block_on`] makes the current thread an executor. Everything else in this module must be called on an executor, and uses that executor's back end. io_uring is the optimized back end. epoll is the fallback where io_uring is denied, as in a default container.
 
 mod epoll;
 mod file;
@@ -37,11 +35,10 @@ pub(crate) use task::{
 };
 pub(crate) use uring::probe as probe_uring;
 
-/// Threads per executor for blocking calls. With several, the sync of a snapshot does not delay a
-/// write of the log.
+/// The number of threads per executor for blocking calls. There are several, so that syncing a snapshot does not delay a log write.
 const DISK_THREADS: usize = 4;
 
-/// Some thread of this process is pinned to a core.
+/// True once any thread of this process has been pinned to a core.
 static HAS_PINNED: AtomicBool = AtomicBool::new(false);
 
 /// The kernel interface for sockets and files.
@@ -97,9 +94,9 @@ pub(crate) fn pin(core: usize) -> nix::Result<()> {
     Ok(())
 }
 
-/// Gives this thread the cores of the process. It has inherited those of its parent, which may be pinned.
+/// Lets this thread run on all cores of the process. A new thread inherits the CPU affinity of its parent, which may be pinned to one core.
 pub(crate) fn unpin() {
-    // A filter of system calls may end a process that sets its cores. A pin has shown that this one may.
+    // A seccomp filter may kill a process that sets its CPU affinity. Only make the call if an earlier `pin` has shown that it is allowed.
     if !HAS_PINNED.load(Ordering::Relaxed) {
         return;
     }

@@ -1,4 +1,4 @@
-//! TCP, Unix and UDP sockets. Bound IP sockets have `SO_REUSEPORT`, unless they are exclusive.
+//! Provides async TCP, Unix and UDP sockets. IP sockets are bound with `SO_REUSEPORT`, unless they are bound exclusively.
 
 use std::io::{ErrorKind, IoSlice};
 use std::net::{Ipv6Addr, Shutdown, SocketAddr};
@@ -20,7 +20,7 @@ use socket2::{Domain, SockAddr, TcpKeepalive, Type};
 use super::readiness::{Direction, Watched};
 use super::wait::within;
 
-/// The most connections that wait to be accepted. Linux allows no more by default.
+/// The length of the listen queue. It equals Linux's default limit, `somaxconn`.
 const BACKLOG: i32 = 4096;
 
 /// The address of a stream socket.
@@ -38,13 +38,13 @@ pub struct Listener {
     addr: Address,
 }
 
-/// A connection of TCP or of a Unix socket.
+/// A connected TCP or Unix socket, registered with the current executor.
 pub struct Socket(Watched);
 
-/// An accepted connection that no executor watches yet, so it can move to another thread.
+/// An accepted connection that is not yet registered with an executor, so it can move to another thread.
 pub struct Detached(pub(super) socket2::Socket);
 
-/// A UDP socket.
+/// A UDP socket, registered with the current executor.
 pub struct UdpSocket {
     watched: Watched,
     pub(crate) local: SocketAddr,
@@ -77,7 +77,7 @@ impl Address {
 }
 
 impl Listener {
-    /// Listens on `addr`. Replaces the file of a Unix socket on which no process listens.
+    /// Listens on `addr`. A stale Unix socket file, on which no process listens, is replaced.
     pub fn bind(addr: &Address) -> io::Result<Listener> {
         let socket = match addr {
             Address::Ip(addr) => bound(*addr, Type::STREAM, true)?,
@@ -93,7 +93,7 @@ impl Listener {
         Listener::listen(socket, addr.clone())
     }
 
-    /// Listens on `addr`, unless another socket does.
+    /// Listens on `addr` without `SO_REUSEPORT`, so it fails if another socket listens there.
     pub(crate) fn bind_exclusive(addr: SocketAddr) -> io::Result<Listener> {
         Listener::listen(bound(addr, Type::STREAM, false)?, addr.into())
     }
@@ -117,7 +117,7 @@ impl Listener {
         self.accept_detached().await?.attach()
     }
 
-    /// Waits for a connection that any executor may serve.
+    /// Accepts a connection without registering it, so that it can be passed to any executor.
     pub(crate) async fn accept_detached(&self) -> io::Result<Detached> {
         let (socket, _) = self.watched.call(Direction::Read, socket2::Socket::accept).await?;
         Ok(Detached(socket))
@@ -141,7 +141,7 @@ impl Detached {
 impl Drop for Listener {
     fn drop(&mut self) {
         if let Address::Unix(path) = &self.addr {
-            // The next start replaces a file that is left.
+            // Ignore a failure: the next start replaces a stale socket file.
             let _ = fs::remove_file(path);
         }
     }
@@ -153,13 +153,16 @@ impl Socket {
             Address::Ip(addr) => SockAddr::from(*addr),
             Address::Unix(path) => SockAddr::unix(path)?,
         };
+
         let socket = socket2::Socket::new(addr.domain(), Type::STREAM.nonblocking(), None)?;
-        // A Unix socket does not wait: it fails if the listener's backlog is full.
+        // A TCP connect continues in the background (`EINPROGRESS`). A Unix socket connects at once, or fails if the listener's backlog is full.
         match socket.connect(&addr) {
             Err(error) if error.raw_os_error() != Some(EINPROGRESS) => return Err(error),
             _ => {}
         }
+
         let watched = Watched::new(socket)?;
+        // Once the socket is writable, it has either an error or a peer address. With neither, the connect is still in progress.
         let connected = watched.call(Direction::Write, |socket| match socket.take_error()? {
             Some(error) => Err(error),
             None => socket.peer_addr().map_err(|error| match error.kind() {
@@ -171,20 +174,20 @@ impl Socket {
         Ok(Socket(watched))
     }
 
-    /// Turns Nagle's algorithm off, and returns the address of the other end. A Unix socket has neither.
+    /// Disables Nagle's algorithm, and returns the peer's IP address. For a Unix socket, does nothing and returns `None`.
     pub(crate) fn prepare(&self) -> io::Result<Option<SocketAddr>> {
         let socket = self.0.socket();
         let remote = socket.peer_addr()?.as_socket().map(canonical);
         remote.map_or(Ok(()), |_| socket.set_tcp_nodelay(true)).map(|()| remote)
     }
 
-    /// Makes TCP probe the other end after `silence`, and then at `interval` until it gives up.
+    /// Enables TCP keepalive: the first probe is sent after `silence`, and later ones every `interval`.
     pub(crate) fn set_keepalive(&self, silence: Duration, interval: Duration) -> io::Result<()> {
         let keepalive = TcpKeepalive::new().with_time(silence).with_interval(interval);
         self.0.socket().set_tcp_keepalive(&keepalive)
     }
 
-    /// Waits for bytes, and copies them to `out`. The next read still gets them.
+    /// Waits for bytes and copies them to `out` without consuming them.
     pub(crate) async fn peek(&self, out: &mut [u8]) -> io::Result<usize> {
         self.0.call(Direction::Read, |it| Ok(recv(it, &mut *out, RecvFlags::PEEK)?.0)).await
     }
@@ -214,6 +217,7 @@ impl AsyncRead for Socket {
         cx: &mut Context<'_>,
         out: &mut [u8],
     ) -> Poll<io::Result<usize>> {
+        // A read that does not fill `out` has drained the socket, so the next read must wait for readiness.
         let short = 1..out.len();
         self.0.poll_call(
             cx,
@@ -238,7 +242,7 @@ impl AsyncWrite for Socket {
         cx: &mut Context<'_>,
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        // `send` spares the kernel the copy of a header and of the list.
+        // For a single buffer, `send` is cheaper than `sendmsg`, for which the kernel copies a message header and the list of buffers.
         let send = |socket: &socket2::Socket| match parts {
             [bytes] => socket.send_with_flags(bytes, MSG_NOSIGNAL),
             _ => socket.send_vectored_with_flags(parts, MSG_NOSIGNAL),
@@ -260,7 +264,7 @@ impl UdpSocket {
         UdpSocket::new(bound(addr, Type::DGRAM, true)?, addr)
     }
 
-    /// Binds `addr`, unless another socket has it.
+    /// Binds `addr` without `SO_REUSEPORT`, so it fails if another socket is bound there.
     pub(crate) fn bind_exclusive(addr: SocketAddr) -> io::Result<UdpSocket> {
         UdpSocket::new(bound(addr, Type::DGRAM, false)?, addr)
     }
@@ -270,7 +274,7 @@ impl UdpSocket {
         Ok(UdpSocket { watched: Watched::new(socket)?, local })
     }
 
-    /// Returns whether the socket has an address of the family of `to`.
+    /// Returns whether the socket supports the address family (IPv4 or IPv6) of `to`.
     pub(crate) fn reaches(&self, to: SocketAddr) -> bool {
         self.local.ip() == Ipv6Addr::UNSPECIFIED || self.local.is_ipv4() == to.is_ipv4()
     }
@@ -293,8 +297,7 @@ impl UdpSocket {
     }
 }
 
-/// Binds an IP socket. An unspecified address covers both families, if the kernel has both. Sockets
-/// that are all `shared` may have the same address.
+/// Creates and binds an IP socket. An unspecified address binds both IPv4 and IPv6, if the kernel supports both. Several sockets may bind the same address if all of them set `is_shared`.
 pub fn bound(addr: SocketAddr, kind: Type, is_shared: bool) -> io::Result<socket2::Socket> {
     let bind = |addr: SocketAddr| {
         let socket = socket2::Socket::new(Domain::for_address(addr), kind, None)?;
@@ -302,10 +305,11 @@ pub fn bound(addr: SocketAddr, kind: Type, is_shared: bool) -> io::Result<socket
             socket.set_only_v6(false)?;
         }
         rustix::net::sockopt::set_socket_reuseport(&socket, is_shared)?;
-        // The connections of another program that had this port, such as etcd, linger for a minute.
+        // Without `SO_REUSEADDR`, the bind would fail for a minute while the connections of the port's previous user, such as etcd, are in TIME_WAIT.
         socket.set_reuse_address(kind == Type::STREAM)?;
         socket.bind(&addr.into()).map(|()| socket)
     };
+
     if !addr.ip().is_unspecified() {
         return bind(addr);
     }
@@ -315,7 +319,7 @@ pub fn bound(addr: SocketAddr, kind: Type, is_shared: bool) -> io::Result<socket
     })
 }
 
-/// Returns an IPv4 address for one that a socket of both families has mapped to IPv6.
+/// Converts an IPv4-mapped IPv6 address, as a dual-stack socket reports it, back to IPv4.
 fn canonical(mut addr: SocketAddr) -> SocketAddr {
     addr.set_ip(addr.ip().to_canonical());
     addr

@@ -1,5 +1,4 @@
-//! Creates the files and directories that hold data, for their owner alone. These calls block, and
-//! need no executor.
+//! Creates data files and directories that only their owner can access. These functions block, and need no executor.
 
 use std::fs::{self, DirBuilder, File, Metadata, OpenOptions, Permissions};
 use std::io;
@@ -30,15 +29,13 @@ pub fn create_file(path: &Path) -> io::Result<File> {
     file().write(true).create(true).truncate(true).open(path)
 }
 
-/// Creates a directory if it is missing. New parents get the usual mode, so that a later owner of the
-/// directory can reach it.
+/// Creates a directory with the mode 0700 if it is missing. Missing parents get the default mode, so that the directory stays reachable if it is later given to another user.
 pub fn ensure_dir(path: &Path) -> io::Result<()> {
     path.parent().map_or(Ok(()), fs::create_dir_all)?;
     dir().recursive(true).create(path)
 }
 
-/// Takes all access from other users, unless `path` is a link. The group keeps its access, by which
-/// a pod with `fsGroup` or a random user id opens its files.
+/// Removes all permissions for "others" from `path`, unless it is a symlink. Group permissions stay, because a pod with `fsGroup` or a random user id needs them to open its files.
 pub fn exclude_others(path: &Path) -> io::Result<()> {
     let metadata = path.symlink_metadata()?;
     let mode = metadata.permissions().mode();
@@ -48,7 +45,7 @@ pub fn exclude_others(path: &Path) -> io::Result<()> {
     fs::set_permissions(path, Permissions::from_mode(mode & !OTHERS))
 }
 
-/// Gives files to the owner of another one, if root has made them for a server that runs as that user.
+/// If this process runs as root, changes the owner and group of `paths` to those in `owner`. A server that runs as that user could otherwise not open files that root has created for it.
 pub fn give_to(owner: &Metadata, mut paths: impl Iterator<Item = PathBuf>) -> io::Result<()> {
     if !rustix::process::geteuid().is_root() || owner.uid() == 0 {
         return Ok(());

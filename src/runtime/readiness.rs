@@ -15,30 +15,30 @@ use tokio::io::unix::AsyncFd;
 use super::ring::{Request, Timer};
 use super::uring;
 
-/// The time between two writes to a full socket whose peer has shut down its own direction. Most kernels
-/// end each request for such a socket at once, with `POLLRDHUP` alone.
+/// The pause between write attempts on a full socket whose peer has shut down its sending side. Most kernels complete every poll on such a socket at once, with only `POLLRDHUP`, so without a pause the writer would spin.
 const HALF_CLOSED_PAUSE: Duration = Duration::from_millis(10);
 const ENDS: usize = (POLLRDHUP | POLLHUP | POLLERR) as usize;
 
-/// A socket that the executor watches. One task at a time may wait for each direction.
+/// A non-blocking socket that is registered with the executor. Only one task at a time may wait to read, and one to write.
 pub(super) enum Watched {
-    /// Has a wait for each direction.
+    /// On io_uring: the wait state for reading and for writing, and the socket.
     Uring([RefCell<Wait>; 2], Socket),
     Epoll(AsyncFd<Socket>),
 }
 
+/// What must happen on io_uring before the next read or write of a socket is attempted.
 #[derive(Default)]
 pub(super) enum Wait {
     Request(Request),
     Pause(Timer),
-    /// The request for reads goes on, and the socket may still have data.
+    /// The multishot poll for reads is still active, but the socket may have more data, so the next read need not wait for it.
     Kept(Request),
     #[default]
     None,
 }
 
 impl Wait {
-    /// Ends when another call is worth making. That call has the socket's error, if there is one.
+    /// Completes when the socket call should be tried again. If the socket has an error, that call returns it.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         match self {
             Wait::Kept(_) | Wait::None => Poll::Ready(()),
@@ -49,7 +49,7 @@ impl Wait {
                     self.poll(cx)
                 }
                 Ok(events) if events & ENDS == 0 => Poll::Ready(()),
-                // The end of a socket is reported once, and a short read may come before it.
+                // A close or an error is reported only once, and the next read may return data instead. Drop the request, so that a later wait polls again and sees the event.
                 _ => {
                     *self = Wait::None;
                     Poll::Ready(())
@@ -58,7 +58,7 @@ impl Wait {
         }
     }
 
-    /// Returns the wait after a call.
+    /// Returns the wait state that follows a socket call. `must_wait` is true if another call would block now.
     fn next(self, must_wait: bool, socket: &Socket, direction: Direction) -> Wait {
         match (self, direction) {
             (Wait::Request(it) | Wait::Kept(it), Direction::Read) if !it.has_ended() => {
@@ -97,8 +97,9 @@ impl Watched {
         }
     }
 
-    /// Makes `call` until it does not return `WouldBlock`. `is_last` says whether a result shows that
-    /// the next call would, as a short read does; that call is then saved.
+    /// Repeats `call` whenever the socket is ready, until it returns something other than `WouldBlock`.
+    ///
+    /// `is_last` returns true for a result which implies that the next call would block, such as a short read. The next call then waits for readiness first, which saves a system call.
     pub(super) fn poll_call<T>(
         &self,
         cx: &mut Context<'_>,
@@ -108,6 +109,7 @@ impl Watched {
     ) -> Poll<io::Result<T>> {
         let would_block = |error: &io::Error| error.kind() == ErrorKind::WouldBlock;
         let must_wait = |result: &io::Result<T>| result.as_ref().map_or_else(would_block, &is_last);
+
         loop {
             let result = match self {
                 Watched::Uring(waits, socket) => {
@@ -129,13 +131,14 @@ impl Watched {
                     result
                 }
             };
+
             if !result.as_ref().is_err_and(would_block) {
                 return Poll::Ready(result);
             }
         }
     }
 
-    /// Makes `call` until it does not return `WouldBlock`.
+    /// Repeats `call` whenever the socket is ready, until it returns something other than `WouldBlock`.
     pub(super) async fn call<T>(
         &self,
         direction: Direction,
@@ -164,7 +167,7 @@ mod tests {
             let watched = Watched::new(socket).unwrap();
             while watched.socket().send(&[0; 4096]).is_ok() {}
             peer.shutdown(Shutdown::Write).unwrap();
-            // Not every kernel reports the shutdown unasked.
+            // Ask for `POLLRDHUP` explicitly, because some kernels report the shutdown only then.
             let events = PollFlags::from_bits_retain(POLLRDHUP) | PollFlags::POLLOUT;
             let mut wait = Wait::Request(Request::readiness(watched.socket().as_fd(), events));
             let began = Instant::now();

@@ -1,8 +1,6 @@
-//! The ring and the timers of an executor. One system call submits all requests of a turn and sleeps.
+//! Drives the io_uring instance and the timers of one executor. In each iteration of the event loop, a single system call submits all queued requests and sleeps.
 //!
-//! The kernel counts a sleep in the ring as iowait and I/O pressure while any request is pending, and the
-//! polls of sockets always are. Only the wait for a write should count. Other sleeps have the flag
-//! `NO_IOWAIT`, or use `ppoll` on a kernel without it.
+//! The kernel counts a sleep in the ring as iowait and I/O pressure while any request is pending, and socket polls always are. An idle server would thus look busy with I/O. Only waiting for a disk write should count, so other sleeps set the flag `NO_IOWAIT`, or use `ppoll` on kernels without that flag.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -23,11 +21,11 @@ use slab::Slab;
 
 use super::uring::{try_with_ring, with_ring};
 
-/// The requests that one system call submits. The kernel keeps completions that do not fit.
+/// The size of the submission queue, and so the most requests that one system call submits. If the completion queue overflows, the kernel buffers the excess.
 const ENTRIES: u32 = 256;
-/// The tag of requests whose completions do not matter.
+/// The `user_data` of requests whose completions are ignored, such as cancellations.
 const IGNORED: u64 = u64::MAX;
-/// The time for which a lazy timer waits for the executor to wake. Heartbeats come more often.
+/// How long a lazy timer may be late while it waits for something else to wake the executor. Heartbeats normally wake it sooner.
 const LAZINESS: Duration = Duration::from_millis(60);
 
 pub(super) struct Ring {
@@ -36,25 +34,25 @@ pub(super) struct Ring {
     requests: Slab<State>,
     /// The number of writes in flight.
     writes: usize,
-    /// A write has begun since the last turn, and may not be submitted yet.
+    /// A write has been queued since the last poll of the ring, and may not have been submitted to the kernel yet.
     has_new_write: bool,
-    /// The punctual timers, and the lazy ones.
+    /// The pending timers by deadline and sequence number: precise ones at index 0, lazy ones at index 1.
     timers: [BTreeMap<(Instant, u64), Waker>; 2],
     started_timers: u64,
 }
 
-/// The optional features of the ring. Distributions backport them, so versions prove nothing.
+/// The optional io_uring features of the running kernel. They are probed, because distributions backport them and the kernel version is no reliable guide.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Features {
-    /// It takes a timeout, as from Linux 5.11.
+    /// `io_uring_enter` accepts a timeout (Linux 5.11).
     pub(super) timeout: bool,
-    /// It takes `NO_IOWAIT`, as from Linux 6.15.
+    /// `io_uring_enter` accepts the flag `NO_IOWAIT` (Linux 6.15).
     pub(super) no_iowait: bool,
-    /// One request can report each readiness of a socket. Before Linux 6.1, racing wake-ups lose events.
+    /// Multishot polls, which report readiness repeatedly, are reliable (Linux 6.1). Earlier kernels lose events when wake-ups race.
     pub(super) multishot: bool,
-    /// A completion need not interrupt the thread, as from Linux 5.19.
+    /// The kernel can post a completion without interrupting the thread (Linux 5.19).
     pub(super) coop_taskrun: bool,
-    /// A completion can wait until the thread enters the ring, as from Linux 6.1.
+    /// The kernel can defer completions until the thread next enters the ring (Linux 6.1).
     pub(super) defer_taskrun: bool,
 }
 
@@ -62,26 +60,26 @@ struct State {
     /// `None` once the request was dropped.
     waker: Option<Waker>,
     result: Option<i32>,
-    /// The events that a multishot request has reported since it was last ready.
+    /// The poll events that a multishot request has reported since its future last returned `Ready`.
     events: i32,
-    /// The file and the buffer of a write, which the kernel uses until it completes.
+    /// The file and the buffer of a write. They must stay alive until the write completes, because the kernel uses them.
     lent: Option<Box<dyn Any>>,
 }
 
-/// A request to the kernel. Dropping it cancels it.
+/// A future for one io_uring request. Dropping it cancels the request.
 pub(super) struct Request(usize);
 
-/// A timer with a resolution of microseconds. It ends only after the executor has looked for I/O.
+/// A timer with microsecond resolution. It fires only after the executor has polled for I/O, so a timeout never overtakes a message that has already arrived.
 pub struct Timer {
     at: Instant,
     is_lazy: bool,
-    /// Set by the first poll.
+    /// The sequence number that distinguishes timers with the same deadline. It is assigned by the first poll.
     number: Option<u64>,
 }
 
 impl Features {
     pub(super) fn detect() -> io::Result<Features> {
-        // No feature bit announces the flags of the setup, but a kernel refuses unknown ones.
+        // The kernel has no feature bits for these setup flags, but it rejects flags that it does not support. So try them, from the newest to the oldest.
         let with = |coop, defer| set_up(1, coop, defer).map(|ring| (ring, coop, defer));
         let (ring, coop_taskrun, defer_taskrun) =
             with(true, true).or_else(|_| with(true, false)).or_else(|_| with(false, false))?;
@@ -101,7 +99,7 @@ impl Features {
 
 impl Ring {
     pub(super) fn new(features: Features) -> io::Result<Ring> {
-        // Deferred work runs only within `io_uring_enter`, so it does not suit a thread that sleeps in `ppoll`.
+        // Deferred completions are processed only within `io_uring_enter`, so do not defer them if the thread may sleep in `ppoll` instead.
         let defers = features.defer_taskrun && features.timeout && features.no_iowait;
         let ring = set_up(ENTRIES, features.coop_taskrun, defers)?;
         let (requests, timers) = Default::default();
@@ -116,10 +114,10 @@ impl Ring {
         })
     }
 
-    /// Submits the requests. If it `may_sleep`, waits for a completion or the next timer. Adds the
-    /// wakers of all that have ended to `woken`.
+    /// Submits the queued requests and, if `may_sleep`, waits for a completion or the next timer. Adds the wakers of completed requests and expired timers to `woken`.
     pub(super) fn turn(&mut self, may_sleep: bool, woken: &mut Vec<Waker>) {
         self.has_new_write = false;
+
         let [punctual, lazy] = self.timers.each_ref().map(|it| Some(it.first_key_value()?.0.0));
         let next = punctual.into_iter().chain(lazy.map(|at| at + LAZINESS)).min();
         match next.map(|at| at.saturating_duration_since(Instant::now())) {
@@ -128,19 +126,21 @@ impl Ring {
             timeout if self.can_sleep_in_ring() => self.sleep_in_ring(timeout),
             timeout => self.sleep_in_poll(timeout),
         }
-        // A timer that ends later must wait for another look at the completions.
+
+        // Read the clock before collecting the completions. A timer that expires after this point must wait for the next poll, so that it cannot overtake I/O that was ready first.
         let now = Instant::now();
         self.complete(woken);
-        // The kernel posts only some completions at a time, and a heartbeat may be among the others.
+
+        // The kernel posts only a limited number of completions per call. Fetch them all, because a heartbeat may be among the remaining ones.
         while self.has_more() {
             expect_entered(self.ring.submit());
-            // Another core sets the flag after it has queued the work, which may be done by then. The
-            // flag then stays until the next completion.
+            // The kernel's "more work" flag can be stale: another core sets it after queuing work that may be done by then. It then stays set until the next completion, so stop here instead of spinning.
             if self.ring.completion().is_empty() {
                 break;
             }
             self.complete(woken);
         }
+
         for timers in &mut self.timers {
             while let Some(timer) = timers.first_entry().filter(|timer| timer.key().0 <= now) {
                 woken.push(timer.remove());
@@ -177,6 +177,7 @@ impl Ring {
         }
     }
 
+    /// Returns whether the kernel has completions that it has not yet posted to the completion queue.
     fn has_more(&mut self) -> bool {
         let queue = self.ring.submission();
         queue.taskrun() || queue.cq_overflow()
@@ -192,7 +193,9 @@ impl Ring {
                 continue;
             }
             request.result = Some(completion.result());
-            self.writes -= usize::from(request.lent.is_some());
+            if request.lent.is_some() {
+                self.writes -= 1;
+            }
             match request.waker.take() {
                 Some(waker) => woken.push(waker),
                 None => drop(self.requests.remove(key)),
@@ -200,25 +203,25 @@ impl Ring {
         }
     }
 
-    /// Makes room for the request that the executor adds before it sleeps, so that adding it wakes no task.
+    /// Flushes the submission queue if it is full. The executor queues one more request just before it sleeps, and a flush at that point could wake tasks.
     pub(super) fn make_room(&mut self) {
         if self.ring.submission().is_full() {
             self.flush();
         }
     }
 
-    /// Submits the requests if a write is among them. The next turn takes their completions.
+    /// Submits the queued requests if they include a write. Their completions are collected by the next poll of the ring.
     pub(super) fn submit_writes(&mut self) {
         if mem::take(&mut self.has_new_write) {
             expect_entered(self.ring.submit());
         }
     }
 
-    /// Submits all requests now. Completions may wake tasks meanwhile.
+    /// Submits all queued requests now. This may also collect completions and wake their tasks.
     pub(super) fn flush(&mut self) {
         while !self.ring.submission().is_empty() {
             expect_entered(self.ring.submit());
-            // Old kernels take no request while completions wait for room.
+            // Collect completions too, because old kernels accept no requests while the completion queue is overflowing.
             let mut woken = Vec::new();
             self.complete(&mut woken);
             woken.into_iter().for_each(Waker::wake);
@@ -226,21 +229,24 @@ impl Ring {
     }
 
     /// # Safety
-    /// The memory that `entry` names must stay valid as long as the kernel uses it.
+    /// The memory that `entry` points to must stay valid as long as the kernel uses it.
     #[allow(unsafe_code, reason = "the kernel uses memory of the caller")]
     unsafe fn push(&mut self, entry: &squeue::Entry) {
-        // SAFETY: the caller's condition.
+        // SAFETY: the caller guarantees that the memory stays valid.
         while unsafe { self.ring.submission().push(entry) }.is_err() {
             self.flush();
         }
     }
 
     /// # Safety
-    /// `entry` must name only memory that `lent` owns.
+    /// `entry` must point only to memory that `lent` owns.
     #[allow(unsafe_code, reason = "the kernel uses memory of the caller")]
     unsafe fn start(&mut self, entry: squeue::Entry, lent: Option<Box<dyn Any>>) -> Request {
-        self.writes += usize::from(lent.is_some());
-        self.has_new_write |= lent.is_some();
+        if lent.is_some() {
+            self.writes += 1;
+            self.has_new_write = true;
+        }
+
         let state = State { waker: Some(Waker::noop().clone()), result: None, events: 0, lent };
         let key = self.requests.insert(state);
         // SAFETY: `lent` is dropped only after the completion.
@@ -251,7 +257,7 @@ impl Ring {
 
 impl Drop for Ring {
     fn drop(&mut self) {
-        // The kernel ends the requests of a closed ring later.
+        // Leak the buffers of unfinished requests. The kernel cancels them asynchronously after the ring is closed, and may still access them.
         self.requests.drain().filter(|it| it.result.is_none()).for_each(mem::forget);
     }
 }
@@ -266,7 +272,7 @@ fn set_up(entries: u32, coop_taskrun: bool, defer_taskrun: bool) -> io::Result<I
     builder.build(entries)
 }
 
-/// Panics unless the system call succeeded, or the next turn can repeat it.
+/// Panics if a system call on the ring has failed, unless the error is transient and the next poll can retry.
 fn expect_entered(result: io::Result<usize>) {
     let Err(error) = result else { return };
     let is_passing = matches!(
@@ -281,14 +287,14 @@ impl Request {
     /// Completes once `fd` has one of `events`, or has failed.
     pub(super) fn readiness(fd: BorrowedFd<'_>, events: PollFlags) -> Request {
         let entry = opcode::PollAdd::new(Fd(fd.as_raw_fd()), events.bits() as u32).build();
-        // SAFETY: the request names no memory.
+        // SAFETY: the request points to no memory.
         with_ring(|ring| unsafe { ring.start(entry, None) })
     }
 
-    /// Is ready whenever `fd` gets more to read, until it [has ended](Request::has_ended).
+    /// Returns a poll request that is ready each time `fd` has new data, until it [has ended](Request::has_ended). Without multishot support, it ends after the first event.
     pub(super) fn arrivals(fd: BorrowedFd<'_>) -> Request {
         let entry = opcode::PollAdd::new(Fd(fd.as_raw_fd()), (POLLIN | POLLRDHUP) as u32);
-        // SAFETY: the request names no memory.
+        // SAFETY: the request points to no memory.
         with_ring(|ring| unsafe { ring.start(entry.multi(ring.features.multishot).build(), None) })
     }
 
@@ -300,7 +306,7 @@ impl Request {
     pub(super) fn write(file: Arc<fs::File>, buffer: Bytes, offset: u64) -> Request {
         let len = u32::try_from(buffer.len()).expect("a write has less than 4 GiB");
         let entry = opcode::Write::new(Fd(file.as_raw_fd()), buffer.as_ptr(), len).offset(offset);
-        // SAFETY: the bytes of `buffer` do not move with it.
+        // SAFETY: the ring keeps `buffer` until the completion, and moving a `Bytes` does not move its data.
         with_ring(|ring| unsafe { ring.start(entry.build(), Some(Box::new((file, buffer)))) })
     }
 }
@@ -332,7 +338,7 @@ impl Drop for Request {
             }
             ring.requests[self.0].waker = None;
             let cancel = opcode::AsyncCancel::new(self.0 as u64).build().user_data(IGNORED);
-            // SAFETY: the request names no memory.
+            // SAFETY: the request points to no memory.
             unsafe { ring.push(&cancel) };
         });
     }
@@ -340,7 +346,7 @@ impl Drop for Request {
 
 impl Timer {
     pub(super) fn new(after: Duration, is_lazy: bool) -> Timer {
-        // A longer time could overflow the clock.
+        // Cap the duration, because a longer one could overflow `Instant`.
         let at = Instant::now() + after.min(Duration::from_secs(u32::MAX.into()));
         Timer { at, is_lazy, number: None }
     }
@@ -391,7 +397,7 @@ mod tests {
     use crate::runtime::tests::with_fewer_features;
     use crate::skip;
 
-    /// Sets `IORING_SQ_TASKRUN`, although the kernel has no work.
+    /// Sets the flag `IORING_SQ_TASKRUN` although the kernel has no pending work, to simulate a stale flag.
     #[allow(unsafe_code, reason = "only the kernel is meant to set the flag")]
     fn set_stale_flag(ring: &IoUring) {
         // SAFETY: the parameters are an `io_uring_params`, whose 15th word is `sq_off.flags`.
@@ -402,7 +408,7 @@ mod tests {
         let queue =
             unsafe { libc::mmap(ptr::null_mut(), offset + 4, access, libc::MAP_SHARED, fd, 0) };
         assert_ne!(queue, libc::MAP_FAILED);
-        // SAFETY: the flags are an aligned word of that mapping, which all others access atomically.
+        // SAFETY: the flags are an aligned word of the mapping, and every other access to them is atomic too.
         unsafe { AtomicU32::from_ptr(queue.byte_add(offset).cast()) }.fetch_or(4, Ordering::SeqCst);
     }
 

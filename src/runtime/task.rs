@@ -1,4 +1,4 @@
-//! Tasks, their priorities, and timers.
+//! Spawns tasks with priorities, and provides timers, on whichever back end the current executor uses.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -9,15 +9,14 @@ use futures_lite::future::yield_now;
 
 use super::{epoll, ring, uring};
 
-/// A class of tasks. A busy executor divides its time among the classes, so that no load of clients
-/// delays heartbeats, votes and the disk for long.
+/// A scheduling class of tasks. A busy executor divides its time among the classes by CPU shares, so that client load cannot delay heartbeats, votes or disk writes for long.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Priority {
     /// The replica, its disk and its peer links. The first task of an executor has this priority.
     Consensus,
     /// The connections of clients.
     Clients,
-    /// Handshakes on the peer port. With TLS they are expensive, and anyone can ask for them.
+    /// Handshakes on the peer port. They have their own class because TLS handshakes are expensive, and unauthenticated peers can trigger them.
     Handshakes,
 }
 
@@ -80,7 +79,7 @@ pub(crate) async fn yield_to_io() {
     }
 }
 
-/// Calls `act` now, and then at about this interval.
+/// Calls `act` now, and then repeatedly at roughly this interval.
 pub(crate) async fn every(interval: Duration, act: impl Fn()) {
     loop {
         act();
@@ -89,7 +88,7 @@ pub(crate) async fn every(interval: Duration, act: impl Fn()) {
 }
 
 impl<T> Task<T> {
-    /// Lets the task run on without this handle.
+    /// Lets the task keep running after this handle is gone.
     pub(crate) fn detach(self) {
         match self {
             Task::Uring((task, cancellation)) => {
@@ -126,9 +125,9 @@ impl<T> Future for Task<T> {
 /// A future that completes after a time.
 #[must_use = "a timer does nothing unless it is awaited"]
 pub enum Timer {
-    /// Has a resolution of microseconds.
+    /// An io_uring timer, with microsecond resolution.
     Uring(ring::Timer),
-    /// Rounds up to a millisecond.
+    /// A tokio timer, which rounds up to a millisecond.
     Epoll(Pin<Box<tokio::time::Sleep>>),
 }
 

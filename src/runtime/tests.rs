@@ -19,7 +19,7 @@ fn on_both(test: impl AsyncFn()) {
     with_fewer_features(async |_| test().await);
 }
 
-/// Runs `test` on io_uring as on older kernels: without each optional feature, and without all.
+/// Runs `test` on io_uring as if on older kernels: once without each optional feature, and once without any.
 pub(super) fn with_fewer_features(test: impl AsyncFn(Features)) {
     let Ok(found) = Features::detect() else { return };
     for features in [
@@ -113,7 +113,7 @@ fn a_timer_of_consensus_overtakes_waiting_clients() {
             let is_over = Rc::clone(&is_over);
             spawn_at(Priority::Clients, async move {
                 while !is_over.get() {
-                    // Stands for a millisecond of work.
+                    // Simulates a millisecond of work.
                     std::thread::sleep(Duration::from_millis(1));
                     turns.update(|count| count + 1);
                     yield_now().await;
@@ -147,7 +147,7 @@ fn a_busy_task_of_consensus_keeps_no_socket_waiting_for_more_than_a_time_slice()
             std::net::UdpSocket::bind("127.0.0.1:0").unwrap().send_to(b"x", addr).unwrap();
             let mut turns = 0;
             while !has_received.get() {
-                // Stands for a millisecond of work.
+                // Simulates a millisecond of work.
                 std::thread::sleep(Duration::from_millis(1));
                 turns += 1;
                 yield_now().await;
@@ -221,7 +221,7 @@ fn a_timer_ends_only_after_all_ready_sockets_were_noticed() {
             });
             (addr, task)
         };
-        // More than fit in the ring at once.
+        // Use more sockets than the submission queue holds at once.
         let readers: Vec<_> = (0..300).map(reader).collect();
         Timer::new(Duration::from_millis(1)).await;
         let sender = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();

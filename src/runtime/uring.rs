@@ -1,9 +1,6 @@
 //! The io_uring back end: glommio's tasks and queues, over one [`Ring`].
 //!
-//! glommio's own reactor takes ten system calls and a barrier for each sleep, so it gets no I/O, no
-//! timer and no wake by another thread. Tasks get wakers of this module instead, which count the tasks
-//! that can run. When none can, or a time slice is over, a further task turns the ring. Some task of
-//! glommio can thus always run, and the thread sleeps only for the ring.
+//! glommio's own reactor needs ten system calls and a memory barrier for each sleep. This module therefore keeps all I/O, timers and cross-thread wakes away from it. Tasks get this module's wakers instead, which count the runnable tasks. When no task is runnable or a time slice ends, an extra reactor task polls the ring. From glommio's point of view some task is always runnable, so the thread only ever sleeps on the ring.
 //!
 //! This relies on undocumented behaviour of glommio's scheduler, so `Cargo.toml` pins its version.
 
@@ -26,9 +23,9 @@ use slab::Slab;
 use super::Priority;
 use super::ring::{Features, Request, Ring};
 
-/// The time after which a busy executor looks for new I/O, and glommio chooses a queue again.
+/// The time after which a busy executor polls for new I/O, and lets glommio choose a task queue again.
 const SLICE: Duration = Duration::from_millis(2);
-/// glommio's own time slice, at whose end it would run its reactor: 68 years.
+/// The time slice passed to glommio: 68 years, so that it never preempts a queue to run its own reactor.
 const UNUSED_SLICE: Duration = Duration::from_secs(i32::MAX as u64);
 
 thread_local! {
@@ -42,35 +39,35 @@ thread_local! {
 pub(super) struct Executor(LocalExecutor, Ring, Arc<Inbox>);
 
 struct Tasks {
-    /// Whether each task can run, and its waker of glommio.
+    /// For each task: whether it is runnable, and the waker that glommio has given it.
     all: Slab<(bool, Waker)>,
-    /// The number of those that can.
+    /// The number of runnable tasks in `all`.
     runnable: usize,
-    /// Wakes the task that turns the ring.
+    /// Wakes the reactor task, which polls the ring.
     reactor: Option<Waker>,
     slice_end: Instant,
-    /// The first task has ended, so no other runs again.
+    /// The main task has ended, so no other task may run again.
     is_over: bool,
     inbox: Arc<Inbox>,
 }
 
-/// Takes the wakes by other threads.
+/// Collects the wakes that other threads send to this executor's tasks.
 struct Inbox {
-    /// The woken tasks, and whether the executor needs the bell to notice them.
+    /// The keys of the woken tasks, and whether the executor is about to sleep, in which case a waker must also write to the eventfd.
     state: Mutex<(Vec<usize>, bool)>,
     bell: EventFd,
 }
 
-/// Wakes a task from any thread. After the task's end it may wake another, which does no harm.
+/// Wakes a task from any thread. After the task has ended, its key may be reused, which only causes a harmless spurious wake.
 struct TaskWaker(usize, Arc<Inbox>);
 
-/// The entry of a task among [`Tasks`], which lasts as long as its future.
+/// Removes a task from [`Tasks`] when the task's future is dropped.
 struct Entry(usize);
 
-/// Counts a task as runnable when its handle is dropped: glommio must run it to drop its future.
+/// Marks a task as runnable when its handle is dropped, because glommio must run a cancelled task once more to drop its future.
 pub(crate) struct Cancellation(usize);
 
-/// Makes each of the three system calls of io_uring once. glommio panics if one is denied.
+/// Checks that all three io_uring system calls are allowed, by making each one once. glommio would panic if one were denied.
 ///
 /// # Errors
 /// When this process cannot use io_uring.
@@ -104,6 +101,7 @@ impl Executor {
             is_over: false,
             inbox: Arc::clone(&inbox),
         }));
+
         let output = executor.run(async {
             let queue = |shares: u16, name: &str| {
                 let shares = Shares::Static(shares.into());
@@ -114,22 +112,24 @@ impl Executor {
                 Priority::Consensus => TaskQueueHandle::default(),
                 _ => queue(priority.shares(), &format!("{priority:?}")),
             }));
+
             let reactor = glommio::spawn_local_into(react(inbox), queue(1000, "reactor"));
             let output = counted(main).0.await;
             with_tasks(|tasks| tasks.is_over = true);
             drop(reactor);
             output
         });
-        // The kernel closes a dropped socket only once its request is cancelled.
+
+        // Submit the pending cancellations. The kernel keeps a dropped socket open until its poll request is cancelled.
         with_ring(Ring::flush);
-        // glommio's wakers work only while it runs.
+        // Leak glommio's wakers, because they cannot be used or dropped after its executor has stopped.
         mem::forget(TASKS.take().map(|tasks| (tasks.all, tasks.reactor)));
         RING.set(None);
         output
     }
 }
 
-/// Returns whether this thread's executor has this back end.
+/// Returns whether this thread's executor uses the io_uring back end.
 pub(super) fn is_current() -> bool {
     TASKS.with_borrow(Option::is_some)
 }
@@ -138,7 +138,7 @@ pub(super) fn is_slice_over() -> bool {
     try_with_tasks(|tasks| Instant::now() >= tasks.slice_end).unwrap_or(false)
 }
 
-/// Starts a task. Without a `priority` it has the caller's, and runs at once.
+/// Starts a task. Without a `priority`, the task inherits the caller's and starts running immediately.
 pub(super) fn spawn<T: 'static>(
     priority: Option<Priority>,
     future: impl Future<Output = T> + 'static,
@@ -156,7 +156,7 @@ pub(super) fn with_ring<T>(act: impl FnOnce(&mut Ring) -> T) -> T {
     RING.with_borrow_mut(|ring| act(ring.as_mut().expect("this thread is an executor")))
 }
 
-/// Does nothing after the executor's end.
+/// Calls `act` with this thread's ring, or does nothing if the executor has already stopped.
 pub(super) fn try_with_ring(act: impl FnOnce(&mut Ring)) {
     let _ = RING.try_with(|ring| ring.borrow_mut().as_mut().map(act));
 }
@@ -169,13 +169,14 @@ fn try_with_tasks<T>(act: impl FnOnce(&mut Tasks) -> T) -> Option<T> {
     TASKS.try_with(|tasks| tasks.borrow_mut().as_mut().map(act)).ok().flatten()
 }
 
-/// Enters a new task, which can run. Returns what glommio is to poll for it, and its key.
+/// Registers a new, runnable task in [`Tasks`]. Returns the wrapped future for glommio to poll, and the task's key.
 fn counted<T>(future: impl Future<Output = T>) -> (impl Future<Output = T>, usize) {
     let (key, inbox) = with_tasks(|tasks| {
         tasks.runnable += 1;
         (tasks.all.insert((true, Waker::noop().clone())), Arc::clone(&tasks.inbox))
     });
-    // The future is dropped before the entry, because it may wake other tasks then.
+
+    // Tuple fields drop in order. The future must be dropped before the guard, because dropping it may wake other tasks.
     let mut task = (Box::pin(future), Entry(key), Waker::from(Arc::new(TaskWaker(key, inbox))));
     let poll = move |cx: &mut Context<'_>| {
         let (future, entry, waker) = &mut task;
@@ -189,7 +190,7 @@ fn counted<T>(future: impl Future<Output = T>) -> (impl Future<Output = T>, usiz
     (poll_fn(poll), key)
 }
 
-/// Turns the ring whenever no task can run, or a time slice is over.
+/// The reactor task: polls the ring whenever no task is runnable or a time slice has ended.
 async fn react(inbox: Arc<Inbox>) {
     let mut woken = Vec::new();
     let mut bell = Request::readiness(inbox.bell.as_fd(), PollFlags::POLLIN);
@@ -198,13 +199,15 @@ async fn react(inbox: Arc<Inbox>) {
             tasks.reactor.get_or_insert_with(|| cx.waker().clone());
             !tasks.is_over && (tasks.runnable == 0 || Instant::now() >= tasks.slice_end)
         });
+
         while is_due {
             with_ring(Ring::make_room);
             if bell.poll(&mut Context::from_waker(Waker::noop())).is_ready() {
-                // This fails only if the bell has not rung.
+                // Reset the eventfd. The read fails only if nothing was written to it, which is harmless.
                 let _ = inbox.bell.read();
                 bell = Request::readiness(inbox.bell.as_fd(), PollFlags::POLLIN);
             }
+
             let may_sleep = with_tasks(|tasks| tasks.take_wakes(true));
             with_ring(|ring| ring.turn(may_sleep, &mut woken));
             woken.drain(..).for_each(Waker::wake);
@@ -229,8 +232,7 @@ impl Tasks {
         }
     }
 
-    /// Wakes the tasks that other threads have woken, and returns whether none can run. If so, and the
-    /// executor `will_sleep`, the next such wake rings the bell.
+    /// Applies the wakes from other threads, and returns true if no task is runnable afterwards. If the executor `will_sleep` and no task was runnable, the next wake from another thread also writes to the eventfd.
     fn take_wakes(&mut self, will_sleep: bool) -> bool {
         let mut state = self.inbox.state();
         let keys = mem::take(&mut state.0);
@@ -240,20 +242,23 @@ impl Tasks {
         self.runnable == 0
     }
 
-    /// Returns whether the task may run.
+    /// Marks a task as no longer runnable, and stores its glommio waker. Returns false if the executor has stopped, in which case the task must not be polled.
     fn begin_poll(&mut self, key: usize, waker: &Waker) -> bool {
         let (is_runnable, known) = &mut self.all[key];
         known.clone_from(waker);
-        self.runnable -= usize::from(mem::take(is_runnable));
+        if mem::take(is_runnable) {
+            self.runnable -= 1;
+        }
         !self.is_over
     }
 
+    /// Wakes the reactor task if no task is runnable or the time slice has ended.
     fn end_poll(&mut self) {
         if self.runnable > 0 {
             if Instant::now() < self.slice_end {
                 return;
             }
-            // Its first poll makes glommio leave this queue.
+            // Polling this future once makes glommio switch to another task queue, so that the reactor task gets to run.
             let glommio = glommio::executor();
             let _ =
                 pin!(glommio.yield_task_queue_now()).poll(&mut Context::from_waker(Waker::noop()));
@@ -279,6 +284,7 @@ impl Wake for TaskWaker {
         if try_with_tasks(here).flatten().is_some() {
             return;
         }
+
         let mut state = inbox.state();
         state.0.push(*key);
         if mem::take(&mut state.1) {
@@ -292,7 +298,9 @@ impl Drop for Entry {
     fn drop(&mut self) {
         try_with_tasks(|tasks| {
             let (was_runnable, waker) = tasks.all.remove(self.0);
-            tasks.runnable -= usize::from(was_runnable);
+            if was_runnable {
+                tasks.runnable -= 1;
+            }
             tasks.end_poll();
             waker
         });

@@ -1,4 +1,4 @@
-//! Wait primitives for one executor: a flag, a timeout, and the waker of a task.
+//! Provides primitives for waiting within one executor: a signal flag, a timeout, and access to the current task's waker.
 
 use std::cell::{Cell, RefCell};
 use std::future::{Future, poll_fn};

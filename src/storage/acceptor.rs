@@ -1,7 +1,6 @@
-//! Stores the state of a server in the ballots that found a cluster.
+//! Stores a server's Paxos acceptor state while a cluster is being bootstrapped.
 //!
-//! The promise is part of the [identity](super::identity). The accepted entry is too large for that
-//! record, and has the file `founding`, which is replaced by a rename:
+//! The promised ballot is stored in the [identity](super::identity) record. The accepted proposal is too large for that record, so it has its own file, named "founding", which is replaced atomically by a rename:
 //!
 //! ```text
 //!  0        4        8        16
@@ -10,7 +9,7 @@
 //!  +--------+--------+--------+----------+
 //! ```
 //!
-//! The file counts only while the identity has a promise and the same node.
+//! The file is valid only while the identity record has a promised ballot and the same node id. Otherwise it is left over, and recovery removes it.
 
 use bytes::{Buf, BufMut};
 
@@ -21,17 +20,17 @@ use super::recovery::{Damage, RecoveryError};
 use crate::types::{Acceptor, NodeId};
 
 const FILE: FileName = FileName::Founding;
-/// The most bytes that are read. No push-pull carries more.
+/// The maximum number of bytes to read from the file. A larger proposal could not have arrived in a gossip push-pull.
 const MAX_FILE_BYTES: usize = (1 << 20) + (4 << 10);
 
 impl Storage {
-    /// Returns the last state that was stored, until the server joins a cluster.
+    /// Returns the most recently stored Paxos acceptor state. It is reset when the server joins a cluster.
     #[must_use]
     pub fn acceptor(&self) -> &Acceptor {
         &self.acceptor
     }
 
-    /// Replaces the state. A crash may keep the new promise without the new entry.
+    /// Returns the disk operations that store a new acceptor state. After a crash, the new promised ballot may be durable without the newly accepted proposal.
     #[must_use]
     pub fn store_acceptor(&mut self, next: Acceptor) -> Vec<DiskOp> {
         let mut ops = Vec::new();
@@ -53,7 +52,7 @@ impl Storage {
         ops
     }
 
-    /// Drops the state, and writes the identity without it.
+    /// Discards the acceptor state. Returns the operations that rewrite the identity record without the promised ballot, and remove the proposal's file.
     pub(super) fn drop_acceptor(&mut self) -> Vec<DiskOp> {
         let mut ops = self.store_promise(None);
         ops.extend(std::mem::take(&mut self.acceptor).entry.map(|_| DiskOp::Remove { file: FILE }));
@@ -61,7 +60,7 @@ impl Storage {
     }
 }
 
-/// Returns the state of `node`, whose identity has `promise`. Removes a file that does not count.
+/// Reads the acceptor state of `node`, whose identity record contains `promise`. Adds the removal of a left-over file to `repairs`.
 pub(super) fn recover(
     disk: &impl Disk,
     files: &[FileName],
@@ -78,13 +77,14 @@ pub(super) fn recover(
             let (owner, acceptor) = decode(&bytes).ok_or(damaged)?;
             stored = (owner == node).then_some(acceptor);
         }
-        // The rename may not be durable yet.
+        // Sync the directory before relying on the file, because its rename may not be durable yet.
         repairs.push(if stored.is_some() {
             DiskOp::SyncDir
         } else {
             DiskOp::Remove { file: FILE }
         });
     }
+
     let stored = stored.unwrap_or_default();
     Ok(Acceptor { promised: promised.unwrap_or_default().max(stored.promised), ..stored })
 }

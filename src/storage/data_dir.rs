@@ -1,4 +1,4 @@
-//! Turns the events of a server into the disk ops of its data directory.
+//! Tracks the files of a server's data directory, and translates changes such as log appends and snapshots into disk operations.
 
 use std::collections::BTreeMap;
 
@@ -20,12 +20,12 @@ use crate::types::{
 /// The number of snapshots kept. A transfer to a slow follower may still read the older one.
 const SNAPSHOTS_KEPT: usize = 2;
 
-/// The disk space of the log and the snapshots.
+/// The disk space that the log and the snapshots use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Space {
-    /// The size of all their files.
+    /// The total size of all segments, spare segments and snapshots.
     pub total_bytes: u64,
-    /// The size of the newest snapshot, and of the log up to its last block.
+    /// The space that cannot be freed: the newest snapshot, and the log up to its last block.
     pub essential_bytes: u64,
     /// The size of the files that [`Storage::remove_surplus`] can remove.
     pub surplus_bytes: u64,
@@ -33,12 +33,12 @@ pub struct Space {
     pub unfinished_bytes: u64,
 }
 
-/// Turns events into [`DiskOp`]s without waiting or failing. The module docs define their order.
+/// The durable state of one server. Its methods do no I/O: they return [`DiskOp`]s, which the caller must execute in the order that the docs of the `storage` module define.
 #[derive(Debug)]
 pub struct Storage {
     identity: Identity,
     identity_record: DualRecord,
-    /// The promise in the identity's record.
+    /// The Paxos promise that is stored in the identity record while the server has no cluster.
     pub(super) promise: Option<Promise>,
     pub(super) acceptor: Acceptor,
     /// The last hard state written. The next one must not be older.
@@ -51,8 +51,7 @@ pub struct Storage {
 }
 
 impl Storage {
-    /// Creates the storage of a new server in an empty directory. The directory belongs to
-    /// `identity` once all ops are done. After an earlier crash, recovery treats the server as new.
+    /// Creates the storage of a new server in an empty directory. The directory belongs to `identity` once all returned operations are done. If the server crashes before that, recovery treats the directory as empty.
     #[must_use]
     pub fn create(identity: Identity, segment_bytes: u64) -> (Storage, Vec<DiskOp>) {
         let mut ops = Vec::new();
@@ -61,7 +60,10 @@ impl Storage {
         ops.push(DiskOp::Create { file, len_bytes: DUAL_RECORD_BYTES });
         ops.extend(hard_state_record.update(&hard_state::encode(HardState::default())));
         ops.push(DiskOp::Sync { file });
+
         let wal = Wal::create(identity.node, segment_bytes, &mut ops);
+
+        // The identity file appears last, by a rename. Its presence proves that the other files are durable.
         let temp = FileName::IdentityTemp;
         ops.push(DiskOp::Create { file: temp, len_bytes: DUAL_RECORD_BYTES });
         let mut identity_record = DualRecord::new(temp, Identity::KIND);
@@ -69,6 +71,7 @@ impl Storage {
         ops.push(DiskOp::Sync { file: temp });
         ops.push(DiskOp::Rename { from: temp, to: Identity::FILE });
         ops.push(DiskOp::SyncDir);
+
         let identity_record = identity_record.renamed(Identity::FILE);
         let hard_state = (HardState::default(), hard_state_record);
         let snapshots = Snapshots::default();
@@ -79,7 +82,7 @@ impl Storage {
     /// yet. Reads every segment, but only the header of the newest snapshot.
     ///
     /// # Errors
-    /// Returns an error if durable data is missing, damaged or unreadable.
+    /// Returns an error if durable data is missing, corrupt or unreadable.
     pub fn open(
         disk: &impl Disk,
         segment_bytes: u64,
@@ -87,7 +90,7 @@ impl Storage {
         recovery::recover(disk, segment_bytes)
     }
 
-    /// Does the same, and reads all entries into the memory. Tests compare them.
+    /// Recovers the storage like [`open`](Storage::open), and also reads all log entries into memory, so that tests can compare them.
     ///
     /// # Errors
     /// As for [`open`](Storage::open).
@@ -106,24 +109,24 @@ impl Storage {
         Ok(Some(Recovered { storage, identity, hard_state, snapshot, entries, repairs, report }))
     }
 
-    /// Returns the place on disk of the entries from `first` on, if the log has that one.
+    /// Returns the extent on disk that starts with the entry at `first`, or `None` if the log does not contain that entry.
     #[must_use]
     pub fn find_entries(&self, first: Index) -> Option<Extent> {
         self.wal.find(first)
     }
 
-    /// Returns whether the segment of an extent is not retired. Otherwise its file may have changed.
+    /// Returns whether the segment of `extent` is still part of the log. If it is not, its file may have been removed or reused.
     #[must_use]
     pub fn keeps_entries(&self, extent: &Extent) -> bool {
         self.wal.keeps(extent.segment())
     }
 
-    /// Notes damage in an extent that is kept, for a [repair](Storage::repair).
+    /// Records that a read found corruption in `extent`, so that [`repair`](Storage::repair) removes its segment. The segment must still be part of the log.
     pub fn note_damage(&mut self, extent: &Extent) {
         self.wal.note_damage(extent.segment());
     }
 
-    /// Keeps retired segments as spares for this much log.
+    /// Sets how many retired segments are kept for reuse: enough to hold `log_bytes` of log.
     pub fn keep_spares(&mut self, log_bytes: u64) {
         self.wal.keep_spares(log_bytes);
     }
@@ -149,12 +152,12 @@ impl Storage {
         }
     }
 
-    /// Returns the identity's record and that of term and vote.
+    /// Returns the writers of the two-copy records: first the identity, then the hard state.
     pub(super) fn records(&self) -> [DualRecord; 2] {
         [self.identity_record, self.hard_state_record]
     }
 
-    /// Returns the bytes of a copy in the file of one of the [`records`](Storage::records).
+    /// Returns the bytes that each copy in `file` should contain. `file` is that of the identity or of the hard state.
     pub(super) fn record_copy(&self, file: FileName) -> Bytes {
         match file {
             Identity::FILE => self.identity_record.encode(&self.identity.encode_with(self.promise)),
@@ -168,8 +171,7 @@ impl Storage {
         self.identity
     }
 
-    /// Returns the format that a reader of the log must know, if that is above 3. The
-    /// upgrade to it may not be committed.
+    /// Returns the store format that a release must support to read this log, if it is above 3. The log entry that upgrades to it may not be committed yet.
     #[must_use]
     pub fn log_format(&self) -> Option<Format> {
         self.wal.format()
@@ -187,7 +189,7 @@ impl Storage {
         self.wal.segment_bytes()
     }
 
-    /// Returns the disk space that the files take once all returned ops are done.
+    /// Returns the disk space that the files will use once all operations returned so far are done.
     #[must_use]
     pub fn space(&self) -> Space {
         let kept_bytes: u64 = self.snapshots.kept.values().sum();
@@ -196,6 +198,7 @@ impl Storage {
         let log_bytes = self.wal.file_bytes();
         let spare_bytes = self.wal.spare_bytes();
 
+        debug_assert!(self.wal.free_bytes() <= log_bytes, "the free space is part of the log's files");
         Space {
             total_bytes: kept_bytes + unfinished.clone().sum::<u64>() + log_bytes + spare_bytes,
             essential_bytes: newest_bytes + log_bytes - self.wal.free_bytes(),
@@ -241,15 +244,13 @@ impl Storage {
         self.drop_acceptor()
     }
 
-    /// Writes the identity with this promise.
+    /// Returns the operations that rewrite the identity record with this Paxos promise.
     pub(super) fn store_promise(&mut self, promise: Option<Promise>) -> Vec<DiskOp> {
         self.promise = promise;
         self.identity_record.update(&self.identity.encode_with(promise))
     }
 
-    /// Writes a new term or vote, then `entries`. All of it is durable when the ops are done. The
-    /// entries are consecutive and begin at most one past the last index. They replace all existing
-    /// entries from their first index on.
+    /// Returns the operations that write a new term or vote, and then `entries`. Everything is durable once they are done. The entries must be consecutive and start at most one past the last index. They replace all existing entries from their first index on.
     ///
     /// # Panics
     /// Panics if the hard state is older than the last one, or if the entries leave a gap.
@@ -266,30 +267,29 @@ impl Storage {
         ops
     }
 
-    /// Creates a spare segment in the background. Returns `None` if none is needed or one is
-    /// already being created. An append that needs a segment earlier creates its own.
+    /// Returns the background operations that create a spare segment, or `None` if no spare is needed or one is already being created. If an append needs a new segment before the spare is ready, it creates one itself.
     #[must_use]
     pub fn prepare_spare(&mut self) -> Option<Vec<DiskOp>> {
         self.wal.prepare_spare()
     }
 
-    /// Notes that the ops of the last [`prepare_spare`](Storage::prepare_spare) are done.
+    /// Records that the operations of the last [`prepare_spare`](Storage::prepare_spare) are done.
     pub fn spare_ready(&mut self) {
         self.wal.spare_ready();
     }
 
-    /// Notes that the disk is too full for the spare being created. Its ops are retried.
+    /// Records that the disk is too full to create the spare segment. The driver keeps retrying the creation.
     pub fn spare_refused(&mut self) {
         self.wal.spare_refused();
     }
 
-    /// Returns how many of `entries` fit into the last segment and the spares.
+    /// Returns how many of `entries` fit into the last segment and the spare segments, without creating a file.
     #[must_use]
     pub fn fitting(&self, entries: &[Entry]) -> usize {
         self.wal.fitting(entries)
     }
 
-    /// Returns the [log bytes](Entry::log_bytes) that can be appended without a new file, and so also on a full disk.
+    /// Returns how many [log bytes](Entry::log_bytes) can be appended without creating a file, and thus even on a full disk.
     #[must_use]
     pub fn allocated_bytes(&self) -> usize {
         self.wal.allocated_bytes() as usize
@@ -301,7 +301,7 @@ impl Storage {
         self.wal.room()
     }
 
-    /// Begins a snapshot of the state after `index`. Drops an unfinished one of the same source.
+    /// Begins a snapshot of the store at `index`. Any unfinished snapshot from the same source is discarded.
     #[must_use]
     pub fn snapshot_begin(&mut self, source: SnapshotSource, index: Index) -> Vec<DiskOp> {
         let mut ops = self.snapshot_abort(source);
@@ -330,13 +330,14 @@ impl Storage {
         if !data.len().is_multiple_of(BLOCK_BYTES) {
             return Err(SnapshotWriteError::Unaligned { len_bytes: data.len() });
         }
+
         let file = FileName::SnapshotTemp(source, writing.index);
         writing.len_bytes += data.len() as u64;
+        debug_assert!(writing.len_bytes.is_multiple_of(BLOCK_BYTES as u64), "a snapshot has whole blocks");
         Ok(vec![DiskOp::Write(BlockWrite::new(file, offset, vec![data]))])
     }
 
-    /// Finishes the snapshot of `source`, which is completely written and, if received, verified.
-    /// Call [`snapshot_durable`](Storage::snapshot_durable) when the ops are done.
+    /// Returns the operations that make the snapshot of `source` durable under its final name. It must be completely written and, if it was received, verified. Call [`snapshot_durable`](Storage::snapshot_durable) when the operations are done.
     ///
     /// # Panics
     /// Panics if `source` has begun no snapshot.
@@ -348,9 +349,7 @@ impl Storage {
         vec![DiskOp::Sync { file: from }, DiskOp::Rename { from, to }, DiskOp::SyncDir]
     }
 
-    /// Notes that the ops of [`snapshot_finish`](Storage::snapshot_finish) are done: the snapshot
-    /// now covers the log up to its index. The returned ops remove snapshots that are no longer
-    /// needed.
+    /// Records that the operations of [`snapshot_finish`](Storage::snapshot_finish) are done, so the snapshot now covers the log up to its index. Returns the operations that remove older snapshots that are no longer needed.
     ///
     /// # Panics
     /// Panics if `source` has begun no snapshot.
@@ -384,7 +383,7 @@ impl Storage {
         if ops.is_empty() { self.wal.remove_spares(1) } else { ops }
     }
 
-    /// Retires the segments that hold only entries before `first_retained`.
+    /// Removes from the log the segments that hold only entries before `first_retained`. Their files are deleted or kept for reuse.
     ///
     /// # Panics
     /// Panics if no durable snapshot covers the entries before `first_retained`.
@@ -419,10 +418,10 @@ impl Storage {
 /// The durable snapshots and those being written.
 #[derive(Debug, Default)]
 pub(super) struct Snapshots {
-    /// The size of each durable one. There are at most [`SNAPSHOTS_KEPT`].
+    /// The file size of each durable snapshot, by index. There are at most [`SNAPSHOTS_KEPT`].
     kept: BTreeMap<Index, u64>,
     writing: BTreeMap<SnapshotSource, Writing>,
-    /// Damage was found in the newest one.
+    /// A scrub has found corruption in the newest snapshot.
     pub(super) is_damaged: bool,
 }
 
@@ -433,13 +432,14 @@ struct Writing {
 }
 
 impl Snapshots {
+    /// Builds the list of durable snapshots from the files that recovery has found.
     pub(super) fn found(disk: &impl Disk, files: &[FileName]) -> Snapshots {
         let mut snapshots = Snapshots::default();
         for file in files {
             if let FileName::Snapshot(index) = file {
                 // An unreadable older snapshot must not fail the start.
                 let len_bytes = disk.len_bytes(*file).unwrap_or(0);
-                // Recovery removes the other files itself.
+                // Ignore the returned removals: recovery removes the older snapshots itself.
                 let _ = snapshots.keep(*index, len_bytes);
             }
         }
@@ -458,13 +458,18 @@ impl Snapshots {
         self.writing.get(&source).expect("a snapshot of this source was begun")
     }
 
+    /// Adds a durable snapshot, and returns the operations that remove those that are no longer needed.
     fn keep(&mut self, index: Index, len_bytes: u64) -> Vec<DiskOp> {
-        self.is_damaged &= Some(index) < self.newest();
+        // A snapshot at the same or a later index replaces a corrupt one.
+        if Some(index) >= self.newest() {
+            self.is_damaged = false;
+        }
+
         self.kept.insert(index, len_bytes);
         self.keep_newest(SNAPSHOTS_KEPT)
     }
 
-    /// Removes all but the `count` newest ones.
+    /// Returns the operations that remove all but the `count` newest snapshots.
     fn keep_newest(&mut self, count: usize) -> Vec<DiskOp> {
         let mut ops = Vec::new();
         while self.kept.len() > count {

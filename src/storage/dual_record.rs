@@ -25,9 +25,7 @@
 //! | between the two          | n+1             | n, torn or n+1  | n+1       |
 //! | after copy 1 is durable  | n+1             | n+1             | n+1       |
 //!
-//! So a complete update is never lost. A damaged copy never brings an older value back, because
-//! both copies hold the last complete update. An update in progress may or may not survive. The
-//! repair makes the value that was read durable in both copies before anything depends on it.
+//! A complete update is thus never lost. Corruption of one copy never brings an older value back, because both copies hold the last complete update. An update in progress may or may not survive. Recovery therefore makes the value that it has read durable in both copies before anything depends on it.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -41,7 +39,7 @@ const HEADER_BYTES: usize = 20;
 /// A copy fits into a sector of 512 bytes, which most disks write atomically.
 const MAX_PAYLOAD_BYTES: usize = 512 - HEADER_BYTES;
 
-/// The kind of a record. It keeps one record from being read as another.
+/// The kind of a record. It is stored in the header, so that one record cannot be mistaken for another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RecordKind {
     Identity = 1,
@@ -49,7 +47,7 @@ pub(super) enum RecordKind {
     LogEnd = 3,
 }
 
-/// Writes a record, and counts how often it was written.
+/// Writes a small record as two copies in one file, and numbers its updates.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct DualRecord {
     file: FileName,
@@ -63,9 +61,9 @@ pub(super) struct DualRecord {
 pub(super) struct RecordRead {
     pub(super) record: DualRecord,
     pub(super) payload: Bytes,
-    /// Makes both copies equal to the newest one. Runs before anything depends on the payload.
+    /// The operations that make both copies durable and equal to the newest one. They must run before anything depends on the payload.
     pub(super) repairs: Vec<DiskOp>,
-    /// Whether a copy was older than the other, or damaged.
+    /// True if one copy was older than the other, or corrupt.
     pub(super) differed: bool,
 }
 
@@ -75,12 +73,12 @@ impl DualRecord {
         DualRecord { file, kind, sequence: 0 }
     }
 
-    /// Returns the record for its file's new name.
+    /// Returns this writer for use after its file was renamed to `file`.
     pub(super) fn renamed(self, file: FileName) -> DualRecord {
         DualRecord { file, ..self }
     }
 
-    /// Replaces the payload. The new one is durable when all ops are done.
+    /// Returns the operations that replace the payload in both copies. The new payload is durable when they are done.
     pub(super) fn update(&mut self, payload: &[u8]) -> Vec<DiskOp> {
         self.sequence += 1;
         let copy = self.encode(payload);
@@ -90,16 +88,17 @@ impl DualRecord {
             .collect()
     }
 
-    /// Reads a record from its file's bytes. Returns `None` if neither copy is sound.
+    /// Reads a record from its file's bytes. Returns `None` if neither copy is valid.
     pub(super) fn read(file: FileName, kind: RecordKind, bytes: &[u8]) -> Option<RecordRead> {
         let copies = [0, BLOCK_BYTES].map(|at| bytes.get(at..).and_then(|b| decode(kind, b)));
         let differed = copies[0] != copies[1];
         let newest = copies.iter().flatten().max_by_key(|(sequence, _)| *sequence)?.clone();
         let (sequence, payload) = newest.clone();
         let record = DualRecord { file, kind, sequence };
-        // A sound copy may have been read from a cache, so sync it first.
+
+        // Sync the file first, because a valid copy may have been read from the page cache and not be durable.
         let mut repairs = vec![DiskOp::Sync { file }];
-        // A file that was cut gets its length back by writing both copies in order.
+        // If the file was truncated, writing both copies in order restores its length.
         let is_cut = (bytes.len() as u64) < DUAL_RECORD_BYTES;
         for (copy, at) in copies.iter().zip([0, BLOCK_BYTES as u64]) {
             if is_cut || copy.as_ref() != Some(&newest) {
@@ -107,6 +106,7 @@ impl DualRecord {
                 repairs.push(DiskOp::WriteDurable(BlockWrite::new(file, at, vec![bytes])));
             }
         }
+
         Some(RecordRead { record, payload, repairs, differed })
     }
 
@@ -115,7 +115,7 @@ impl DualRecord {
         self.sequence
     }
 
-    /// Returns the bytes of a copy.
+    /// Encodes one copy of the record with the current sequence number.
     pub(super) fn encode(&self, payload: &[u8]) -> Bytes {
         assert!(payload.len() <= MAX_PAYLOAD_BYTES, "a record of {} bytes", payload.len());
         let mut copy = BytesMut::with_capacity(HEADER_BYTES + payload.len());
@@ -131,7 +131,7 @@ impl DualRecord {
     }
 }
 
-/// Returns the sequence number and payload of one copy, if it is sound.
+/// Decodes one copy into its sequence number and payload. Returns `None` if it is corrupt or of another kind.
 pub(super) fn decode(kind: RecordKind, copy: &[u8]) -> Option<(u64, Bytes)> {
     let header = copy.first_chunk::<HEADER_BYTES>()?;
     let u32_at = |at: usize| u32::from_le_bytes(*header[at..].first_chunk().expect("in header"));

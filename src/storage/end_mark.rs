@@ -1,20 +1,15 @@
-//! Records the end of the log in another file, so that recovery can tell damage there from a crash.
+//! Records the last durable block of the log in a separate file, the *end mark*. Without it, recovery could not distinguish corruption at the end of the log from a write that a crash has torn.
 //!
 //! ```text
 //!  wal-08    | header | block 70 | block 71 | block 72 |
-//!  log-end   node, block 71 -----------------^    a log that ends before block 71 is damaged
+//!  log-end   node, block 71 -----------------^    a log that ends before block 71 is corrupt
 //! ```
 //!
-//! The mark names a block only after that block is durable, so no crash leaves a mark above the log.
-//! A mark that is missing, unreadable, older, torn or another node's proves nothing, and is written again. So
-//! one copy is enough, and releases that ignore the file may run in between.
+//! The mark refers to a block only after that block is durable, so a crash never leaves the mark ahead of the log. A mark that is missing, unreadable, outdated, torn or from another node causes no error, and is simply written again. One copy is therefore enough, and it is safe to run an older release in between that ignores the file.
 //!
-//! The file's name sorts before the segments. A tool that copies a running server in the order of
-//! names thus gets a mark that its copy of the log reaches.
+//! The file's name sorts before those of the segments. A tool that copies a running server's files in name order thus copies the mark first, so the copied mark is never ahead of the copied log.
 //!
-//! The file has one copy of a [record](super::dual_record). Its payload is the node id, the block's
-//! sequence number, its segment and its last index, each u64 little-endian. `replica/disk/marking.rs`
-//! decides when it is written.
+//! The file holds one copy of a [record](super::dual_record). Its payload is the node id, the block's sequence number, its segment and its last index, each u64 little-endian. `replica/disk/marking.rs` decides when it is written.
 
 use std::io::ErrorKind;
 
@@ -27,82 +22,83 @@ use crate::types::{Index, NodeId};
 
 const FILE: FileName = FileName::LogEnd;
 
-/// The state of the mark.
+/// Tracks how far the end mark, the on-disk record of the log's last durable block, lags behind the log.
 #[derive(Debug)]
 pub(super) struct EndMark {
-    /// The block that the mark should name.
+    /// The last durable block of the log, which the next write of the mark will record.
     wanted: LastBlock,
-    /// The block in the last write that has begun. `None` if the file has no sound mark.
+    /// The block recorded by the most recently started write of the mark. `None` if the file has no valid mark.
     begun: Option<LastBlock>,
-    /// The block in the last write that is done.
+    /// The block recorded by the most recently completed write of the mark.
     written: Option<LastBlock>,
 }
 
 impl EndMark {
-    /// Creates the state of a log that ends with `last`, and whose file has the mark `found`.
+    /// Creates the state for a log that ends with the block `last`. `found` is the mark that is stored on disk, if any.
     pub(super) fn new(last: LastBlock, found: Option<LastBlock>) -> EndMark {
         EndMark { wanted: last, begun: found, written: found }
     }
 
-    /// Notes that the log is durable up to `last`.
+    /// Records that the log is durable up to the block `last`.
     pub(super) fn follow(&mut self, last: LastBlock) {
         if last.sequence > self.wanted.sequence {
             self.wanted = last;
         }
     }
 
+    /// Returns whether `mark` is missing or is behind the last durable block.
     fn is_below(&self, mark: Option<LastBlock>) -> bool {
         mark.is_none_or(|mark| mark.sequence < self.wanted.sequence)
     }
 }
 
 impl Storage {
-    /// Returns whether the mark names the last durable block.
+    /// Returns whether the end mark on disk records the log's last durable block.
     #[must_use]
     pub fn is_marked(&self) -> bool {
         !self.end_mark.is_below(self.end_mark.written)
     }
 
-    /// Returns whether the mark names a block of the last segment that has any. Otherwise the loss
-    /// of that file would leave no trace.
+    /// Returns whether the end mark on disk points into the newest segment that has a durable block. Until it does, recovery could not detect the loss of that segment's file.
     #[must_use]
     pub fn is_segment_marked(&self) -> bool {
         let EndMark { wanted, written, .. } = self.end_mark;
         wanted.segment == written.map_or(LastBlock::NONE.segment, |mark| mark.segment)
     }
 
-    /// Returns whether a block is durable that no write of the mark has named.
+    /// Returns whether the log has a durable block that no started write of the end mark covers.
     #[must_use]
     pub fn needs_mark(&self) -> bool {
         self.end_mark.is_below(self.end_mark.begun)
     }
 
-    /// Writes the mark, beside the other ops. Call [`marked`](Storage::marked) when that is done.
+    /// Returns the operations that write the end mark. They may run concurrently with log writes. Call [`marked`](Storage::marked) when they are done.
     #[must_use]
     pub fn mark(&mut self) -> Vec<DiskOp> {
         let block @ LastBlock { sequence, segment, index } = self.end_mark.wanted;
         let payload = [self.identity().node.0, sequence, segment.0, index.0].map(u64::to_le_bytes);
         let record = DualRecord::new(FILE, RecordKind::LogEnd).encode(payload.as_flattened());
         let write = BlockWrite::new(FILE, 0, vec![record]);
+
         let mut ops = match self.end_mark.begun.replace(block) {
             Some(_) => Vec::new(),
             None => {
                 vec![DiskOp::Create { file: FILE, len_bytes: BLOCK_BYTES as u64 }, DiskOp::SyncDir]
             }
         };
-        // A flush would delay a block that is being written, and that block gets a mark of its own.
+
+        // If a later block is already being written, skip the flush: it would delay that block, which will get its own mark anyway.
         let is_last = sequence >= self.wal.last_block().sequence;
         ops.push(if is_last { DiskOp::WriteDurable(write) } else { DiskOp::Write(write) });
         ops
     }
 
-    /// Notes that the ops of the last [`mark`](Storage::mark) are done.
+    /// Records that the operations of the last [`mark`](Storage::mark) are done.
     pub fn marked(&mut self) {
         self.end_mark.written = self.end_mark.begun;
     }
 
-    /// Makes the next mark say that the log had the entry `lost`, so that recovery reports damage.
-    /// Nothing may be appended afterwards.
+    /// Makes the next end mark point beyond the end of the log, at the entry `lost`, so that recovery reports corruption instead of silently accepting a shorter log. Nothing may be appended afterwards.
     pub fn note_lost(&mut self, lost: Index) {
         let sequence = self.wal.last_block().sequence + 1;
         let segment = self.wal.end().0;
@@ -110,11 +106,10 @@ impl Storage {
     }
 }
 
-/// Returns the mark of `node`, if there is a sound one in a file that can be overwritten. Otherwise the next
-/// mark creates the file.
+/// Reads the end mark of `node`, and checks that the log reaches it. Returns `None` if there is no valid mark or its file is not writable. The next write of the mark then creates the file again.
 ///
 /// # Errors
-/// When the log, which ends with `last`, does not reach the mark, or a later read of the file may succeed.
+/// When the log, which ends with the block `last`, is shorter than the mark, or when the read fails with an error that may be transient.
 pub(super) fn check(
     disk: &impl Disk,
     node: NodeId,
@@ -136,7 +131,7 @@ pub(super) fn check(
 }
 
 fn decode(file: &[u8], node: NodeId) -> Option<LastBlock> {
-    // A write must never extend the file, because the disk may be full.
+    // Treat a file shorter than one block as having no mark. Overwriting it would extend the file, which can fail on a full disk.
     let (_, payload) = dual_record::decode(RecordKind::LogEnd, file.get(..BLOCK_BYTES)?)?;
     let numbers = <[[u8; 8]; 4]>::try_from(payload.as_chunks().0).ok()?;
     let [owner, sequence, segment, index] = numbers.map(u64::from_le_bytes);

@@ -1,22 +1,21 @@
-//! Encodes the identity of a server, which it keeps from its first start on.
+//! Encodes the identity of a server: its node id, which it keeps from its first start on, and its cluster id.
 //!
-//! The payload is the node id, then the cluster id or 0, both u64 little-endian. An id is never
-//! zero, so 0 means that the server has not joined a cluster yet. Until it has, two numbers may follow:
-//! a candidate's id, and the round of its ballot with the highest bit set. Release 0.3.0 wrote a pledge
-//! there, and takes a ballot for one.
+//! The payload is the node id, then the cluster id, both u64 little-endian. An id is never zero, so a cluster id of 0 means that the server has not joined a cluster yet.
+//!
+//! Until it joins, two more numbers may follow, which hold its Paxos promise for the bootstrap: the proposer's node id, and the ballot's round with the highest bit set. Release 0.3.0 stored a different kind of promise there, called a pledge, and reads a ballot as such a pledge.
 
 use super::dual_record::RecordKind;
 use super::op::FileName;
 use crate::types::{Ballot, ClusterId, NodeId};
 
-/// Marks the round of a ballot. The checksum in a pledge has 32 bits.
+/// Set in a stored ballot round, to distinguish it from the 32-bit checksum that release 0.3.0 stored in the same field.
 const BALLOT_BIT: u64 = 1 << 63;
 
-/// What a server without a cluster has promised to a candidate.
+/// The bootstrap promise in the identity record of a server that has no cluster yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Promise {
     Ballot(Ballot),
-    /// It is kept as it was stored, and binds no server.
+    /// A promise in the format of release 0.3.0. It is preserved unchanged, but has no effect.
     Pledge([u64; 2]),
 }
 

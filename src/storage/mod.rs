@@ -15,23 +15,19 @@
 //!  +-- snapshot-<index>.*    an unfinished snapshot           temporary    snapshot
 //! ```
 //!
-//! # Order of ops
-//! The ops of a returned list run in order: each starts after the previous one has completed. Lists
-//! run in queues, and different queues may run at the same time:
+//! # Order of operations
+//! The operations of a returned list run in order: each starts after the previous one has completed. Lists run in queues, and different queues may run at the same time:
 //!
 //! - the **log**: lists from `create`, `repairs`, `join_cluster`, `append`, `truncate_before`,
 //!   `reset_after` and received snapshots, in the order in which they were returned;
 //! - the **background**: lists from `prepare_spare` and from local snapshots. They only touch files
 //!   that the log doesn't use yet;
-//! - the **mark**: lists from `mark`.
+//! - the **end mark**: lists from `mark`.
 //!
-//! [`Storage`] treats an op as done once it has returned it. This is sound because a failed op ends
-//! the process, unless it [may wait for free space](DiskOp::can_wait_for_room).
+//! [`Storage`] updates its state as soon as it returns an operation, without waiting for the result. This is safe because a failed operation ends the process, unless it is one that [can be retried on a full disk](DiskOp::can_wait_for_room).
 //!
-//! # Not here
-//! Storage has no clock and no retries. A running server finds damage with a [`Scrub`], and repairs
-//! it from memory. Recovery cannot: it reports a [`RecoveryError`], and the server gets its data back
-//! from its peers. Without peers, an operator can [`salvage()`] what is intact.
+//! # Corruption
+//! Storage has no clock and no retries. A running server finds corruption with a [`Scrub`], and repairs it from the state in memory. Recovery has no such state: it reports a [`RecoveryError`], and the server gets its data back from its peers. Without peers, an operator can [`salvage()`] the data that is still intact.
 
 mod acceptor;
 mod crash_disk;

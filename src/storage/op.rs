@@ -1,4 +1,4 @@
-//! Defines the interface to the disk: names of files, changes to them, and reads.
+//! Defines the interface to the disk: the names of the data directory's files, the operations that change them, and a trait for reading them.
 
 use std::fmt;
 use std::io;
@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::wal::SegmentId;
 use crate::types::Index;
 
-/// The unit of every write and of every file's length, in bytes. O_DIRECT can always transfer it.
+/// The unit of every write and of every file's length, in bytes. It satisfies the alignment that `O_DIRECT` requires.
 pub const BLOCK_BYTES: usize = 4096;
 
 /// The kind of error with which a driver reports that the device cannot read stored bytes.
@@ -19,32 +19,32 @@ pub const UNREADABLE: io::ErrorKind = io::ErrorKind::InvalidData;
 pub enum FileName {
     /// The node id and cluster id of this server.
     Identity,
-    /// The identity before its first sync. Recovery removes it.
+    /// The identity file while it is being created, before its rename. Recovery removes it.
     IdentityTemp,
-    /// Term and vote.
+    /// Raft's term and vote.
     HardState,
     /// A segment of the log.
     Segment(SegmentId),
-    /// A file of a segment's size. Its contents are ignored.
+    /// A preallocated or recycled file that can become the next log segment. Its contents are ignored.
     Spare(u64),
-    /// The store after the entry at this index.
+    /// A snapshot of the store after the entry at this index.
     Snapshot(Index),
     /// An unfinished snapshot. Recovery removes it.
     SnapshotTemp(SnapshotSource, Index),
-    /// The mark of the log's last durable block.
+    /// The end mark, which records the log's last durable block.
     LogEnd,
-    /// The first entry that a server without a cluster has accepted.
+    /// The bootstrap proposal that a server without a cluster has accepted in Paxos.
     Founding,
-    /// That file before its sync. Recovery removes it.
+    /// The bootstrap proposal while it is being written, before its rename. Recovery removes it.
     FoundingTemp,
 }
 
 /// The source of a snapshot. Each source writes at most one at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SnapshotSource {
-    /// This server's own store.
+    /// A snapshot of this server's own store.
     Local,
-    /// The leader.
+    /// A snapshot that the leader sends.
     Received,
 }
 
@@ -57,9 +57,9 @@ pub enum DiskOp {
     /// Creates `file` with `len_bytes` zero bytes, which are written and not merely reserved.
     /// Replaces any file of that name. If the disk is too full, the op leaves no space allocated.
     Create {
-        /// The file.
+        /// The file to create.
         file: FileName,
-        /// Its length, a multiple of [`BLOCK_BYTES`].
+        /// The file's length, a multiple of [`BLOCK_BYTES`].
         len_bytes: u64,
     },
     /// Writes bytes. They are durable only after a `Sync` of the file.
@@ -68,7 +68,7 @@ pub enum DiskOp {
     WriteDurable(BlockWrite),
     /// Makes all bytes of `file` and its length durable.
     Sync {
-        /// The file.
+        /// The file to sync.
         file: FileName,
     },
     /// Renames a file, replacing any file that has the new name.
@@ -80,7 +80,7 @@ pub enum DiskOp {
     },
     /// Removes a file.
     Remove {
-        /// The file.
+        /// The file to remove.
         file: FileName,
     },
     /// Makes all creations, renames and removals so far durable.
@@ -88,8 +88,7 @@ pub enum DiskOp {
 }
 
 impl DiskOp {
-    /// Returns whether the op may be retried after it failed because the disk was full. No durable
-    /// state depends on the files of such ops yet.
+    /// Returns whether the operation may be retried after it failed because the disk was full. That is safe for these operations, because no durable state depends on their files yet.
     #[must_use]
     pub fn can_wait_for_room(&self) -> bool {
         match self {
@@ -107,16 +106,15 @@ impl DiskOp {
 /// A write of whole blocks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BlockWrite {
-    /// The file.
+    /// The file to write to.
     pub file: FileName,
     /// The offset in the file, a multiple of [`BLOCK_BYTES`].
     pub offset: u64,
     /// The bytes, in consecutive parts. Zeros fill the last block.
     pub parts: Vec<Bytes>,
-    /// The size of the write with the zeros, a multiple of [`BLOCK_BYTES`].
+    /// The size of the write including the zero padding, a multiple of [`BLOCK_BYTES`].
     pub padded_bytes: usize,
-    /// The number of leading bytes that are already durable in the file. They are written again
-    /// unchanged, so no crash may lose them.
+    /// The number of leading bytes that are already durable in the file. They are rewritten unchanged to fill the first block, and must survive a crash during this write.
     pub kept_bytes: usize,
 }
 
@@ -140,7 +138,7 @@ pub trait Disk {
     /// Returns an error if there is no such file or it cannot be read.
     fn read_at(&self, file: FileName, offset: u64, len_bytes: usize) -> io::Result<Vec<u8>>;
 
-    /// Returns whether the ops of this process could write `file`. The default suits a disk without permissions.
+    /// Returns whether this process has permission to write `file`. The default suits a simulated disk without permissions.
     fn is_writable(&self, _file: FileName) -> bool {
         true
     }
@@ -161,7 +159,7 @@ impl BlockWrite {
         self.offset + self.kept_bytes as u64
     }
 
-    /// Returns the offset of the write's end, zeros included.
+    /// Returns the offset of the write's end, including the zero padding.
     #[must_use]
     pub fn end(&self) -> u64 {
         self.offset + self.padded_bytes as u64
@@ -181,7 +179,7 @@ impl FileName {
             "founding.tmp" => FileName::FoundingTemp,
             other => FileName::parse_numbered(other)?,
         };
-        // Each file has exactly one name: "wal-1" is not segment 1.
+        // Accept only the canonical spelling, so that each file has one name. For example, "wal-1" is not segment 1.
         (file.to_string() == name).then_some(file)
     }
 

@@ -1,11 +1,8 @@
 //! Recovers the state of a server from its data directory, or reports why it cannot.
 //!
-//! The first start creates the `identity` file last, in one rename, when all others are durable.
-//! Without it, the server never started, unless other files hold a term or any history: then the
-//! identity was lost, which is an error. With it, the hard state and the log must exist too.
+//! The first start creates the `identity` file last, by a rename, once all other files are durable. A directory without it therefore belongs to a server that never finished starting. The exception is a directory whose other files hold a term or any history: its identity was lost, which is an error. If the identity exists, the hard state and the log must exist too.
 //!
-//! The log must join the newest snapshot. Let `s` be the index of that snapshot, `base` the index
-//! before the log's first entry, and `last` the index of its last entry:
+//! The log must continue from the newest snapshot. Let `s` be the index of that snapshot, `base` the index before the log's first entry, and `last` the index of its last entry:
 //!
 //! ```text
 //!  base > s                            entries between them are missing: an error
@@ -31,7 +28,7 @@ use super::wal::{self, Extent, Replay, SEGMENT_BYTES, SegmentId};
 use super::{acceptor, end_mark, hard_state};
 use crate::types::{Entry, Format, HardState, Index, SnapshotMeta, StoredLog, Term};
 
-/// The recovered state of a server. `E` has its entries, or describes them.
+/// The state that recovery has read from a data directory. `E` is either the log entries themselves or a summary of them.
 #[derive(Debug)]
 pub struct Recovered<E = Vec<Entry>> {
     /// The storage, ready for appends once `repairs` are done.
@@ -44,15 +41,14 @@ pub struct Recovered<E = Vec<Entry>> {
     pub snapshot: Option<SnapshotMeta>,
     /// The consecutive entries after the snapshot, from its index + 1 on.
     pub entries: E,
-    /// The first ops of the log. The server must send no message before they are done, because the
-    /// data that recovery read may not be durable yet.
+    /// The operations that must run before any other log operation. The server must send no message until they are done, because the data that recovery has read may not be durable yet.
     pub repairs: Vec<DiskOp>,
-    /// Findings to be logged.
+    /// Irregularities that recovery has handled, for the caller to log.
     pub report: RecoveryReport,
 }
 
 impl Recovered<StoredLog> {
-    /// Returns the index and term of the last entry, which may be that of the snapshot.
+    /// Returns the index and term of the last log entry, or those of the snapshot if no entry follows it.
     #[must_use]
     pub fn last(&self) -> Option<(Index, Term)> {
         self.entries.last().or(self.snapshot.as_ref().map(|meta| (meta.index, meta.term)))
@@ -78,10 +74,10 @@ impl Recovered<StoredLog> {
     }
 }
 
-/// Returns the entries in the bytes that were read of an extent.
+/// Decodes the entries of `extent` from the result of reading it.
 ///
 /// # Errors
-/// When the read has failed, or not even the first entry is sound.
+/// When the read has failed, or the first block is corrupt.
 pub fn entries_in(extent: &Extent, read: io::Result<Bytes>) -> Result<Vec<Entry>, RecoveryError> {
     let file = extent.file();
     let offset = extent.offset();
@@ -92,16 +88,16 @@ pub fn entries_in(extent: &Extent, read: io::Result<Bytes>) -> Result<Vec<Entry>
     Ok(entries)
 }
 
-/// Findings of recovery that are no errors.
+/// Irregularities that recovery has found and handled without an error.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RecoveryReport {
-    /// The file and offset of a block that a crash tore. It had not been acknowledged.
+    /// The file and offset of a block that a crash left partly written. Its entries had not been acknowledged, so they are dropped.
     pub torn_block: Option<(FileName, u64)>,
     /// The number of entries discarded because the log conflicts with the snapshot.
     pub discarded_entries: usize,
     /// Whether the two copies of term and vote differed, as after a crash between their writes.
     pub hard_state_repaired: bool,
-    /// The version of the newest segment. The repairs continue an older log in a new segment.
+    /// The layout version of the newest segment. If it is outdated, the repairs continue the log in a new segment.
     pub wal_version: u32,
 }
 
@@ -111,7 +107,7 @@ pub enum RecoveryError {
     /// A file cannot be read.
     #[error("cannot read {file}: {source}")]
     Read {
-        /// The file.
+        /// The file that could not be read.
         file: FileName,
         /// The error of the disk.
         source: io::Error,
@@ -119,33 +115,33 @@ pub enum RecoveryError {
     /// The data directory cannot be listed.
     #[error("cannot list the data directory: {0}")]
     List(io::Error),
-    /// Data that was durable is damaged.
+    /// Data that was durable is corrupt.
     #[error("{file} is damaged at byte {offset}: {damage}. {ADVICE}")]
     Damaged {
-        /// The file.
+        /// The corrupt file.
         file: FileName,
-        /// The offset of the damage in bytes.
+        /// The byte offset of the corruption in the file.
         offset: u64,
-        /// The kind of damage.
+        /// The kind of corruption.
         damage: Damage,
     },
-    /// The log ends before a block that was durable.
+    /// The log ends before the block that the end mark records as durable, so acknowledged entries may be lost.
     #[error(
         "the end of {file} is damaged or missing: the log ends at entry {last}, but it had entry \
          {marked}. {ADVICE}. {ACCEPT_SHORTER}"
     )]
     Shortened {
-        /// The segment that had the block.
+        /// The segment that contained the missing block.
         file: FileName,
         /// The last entry that was found.
         last: Index,
-        /// The last entry of that block.
+        /// The last entry that was durable according to the end mark.
         marked: Index,
     },
     /// A required file is missing.
     #[error("{file} is missing. {ADVICE}")]
     Missing {
-        /// The file.
+        /// The missing file.
         file: FileName,
     },
     /// Entries between the newest snapshot and the log are missing.
@@ -162,7 +158,7 @@ pub enum RecoveryError {
     /// A file belongs to another server or another cluster.
     #[error("{file} belongs to another server or cluster; check the data directory. {ADVICE}")]
     Foreign {
-        /// The file.
+        /// The file that belongs to another server or cluster.
         file: FileName,
     },
     /// A file has an unknown format version.
@@ -170,28 +166,28 @@ pub enum RecoveryError {
         "{file} has format version {version}, which this mokv cannot read; run the one that wrote it"
     )]
     Version {
-        /// The file.
+        /// The file with the unknown version.
         file: FileName,
-        /// The version.
+        /// The version in the file's header.
         version: u32,
     },
-    /// The log has an upgrade to an unknown format of the store.
+    /// The log contains an upgrade to a store format that this release does not support.
     #[error(
         "{file} has entries of store format {}, which this mokv cannot read; run the one that wrote it",
         format.0
     )]
     Format {
-        /// The segment.
+        /// The segment that contains the upgrade.
         file: FileName,
-        /// The format.
+        /// The unsupported store format.
         format: Format,
     },
-    /// A snapshot is damaged.
+    /// A snapshot is corrupt.
     #[error("{file} is damaged: {source}. {ADVICE}")]
     Snapshot {
-        /// The file.
+        /// The snapshot's file.
         file: FileName,
-        /// The kind of damage.
+        /// The kind of corruption.
         source: SnapshotError,
     },
 }
@@ -206,8 +202,7 @@ const ACCEPT_SHORTER: &str = "If the cluster has no other member, you may also g
     larger cluster";
 
 impl RecoveryError {
-    /// Returns whether the server's own data is damaged. A file of a later release or of another
-    /// server is not, and neither is one that the process may not read.
+    /// Returns whether the error means that this server's own data is corrupt or lost. That is not the case for a file from a later release or another server, or one that the process lacks permission to read.
     #[must_use]
     pub fn is_damage(&self) -> bool {
         match self {
@@ -224,7 +219,7 @@ impl RecoveryError {
         }
     }
 
-    /// Tells a snapshot of a later release from a damaged one.
+    /// Converts a snapshot error. An unknown version is reported as such rather than as corruption, because a later release may have written the file.
     pub(super) fn of_snapshot(file: FileName, source: SnapshotError) -> RecoveryError {
         match source {
             SnapshotError::Version(version) => RecoveryError::Version { file, version },
@@ -232,7 +227,7 @@ impl RecoveryError {
         }
     }
 
-    /// Returns the finding alone, for a server that heals or salvages.
+    /// Returns the error message without the advice for operators, which does not apply when the data is being healed or salvaged.
     #[must_use]
     pub fn without_advice(&self) -> String {
         let mut text = self.to_string();
@@ -241,19 +236,19 @@ impl RecoveryError {
     }
 }
 
-/// A kind of damage.
+/// The kind of corruption that recovery has found in a file.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum Damage {
-    /// Neither copy of the record is sound.
+    /// Both copies of a record are invalid.
     #[error("neither copy of the record is sound")]
     Copies,
-    /// The only copy of a record is not sound.
+    /// The only copy of a record is invalid.
     #[error("the record is not sound")]
     Record,
-    /// A segment's header is not sound.
+    /// A segment's header is invalid.
     #[error("the segment's header is not sound")]
     Header,
-    /// The header of a segment or a snapshot names another one.
+    /// The id or index in the header of a segment or snapshot does not match its file name.
     #[error("the segment's header names another segment")]
     Misnamed,
     /// A segment's length differs from the length in its header.
@@ -268,7 +263,7 @@ pub enum Damage {
     /// A block has an unexpected sequence number.
     #[error("a block is out of order")]
     OutOfOrder,
-    /// A segment has more blocks than the header of the next segment says.
+    /// A segment has more blocks than the first sequence number of the next segment allows.
     #[error("there is a block more than the next segment says")]
     Surplus,
     /// A block's entries leave a gap after those before it.
@@ -276,10 +271,10 @@ pub enum Damage {
     Gap,
 }
 
-/// Reads all files that a start needs, and changes nothing. Returns `None` if no server has ever started there.
+/// Verifies all files that a start needs, including the whole snapshot, and changes nothing. Returns `None` if no server has ever started in the directory.
 ///
 /// # Errors
-/// When the log, the newest snapshot or a small file is missing, damaged or unreadable.
+/// When the log, the newest snapshot, the identity or the hard state is missing, corrupt or unreadable.
 pub fn verify(disk: &impl Disk) -> Result<Option<RecoveryReport>, RecoveryError> {
     let Some(found) = recover(disk, SEGMENT_BYTES)? else { return Ok(None) };
     if let Some(meta) = found.snapshot {
@@ -302,15 +297,18 @@ pub(super) fn recover(
         let missing = RecoveryError::Missing { file: FileName::Identity };
         return if has_started { Err(missing) } else { Ok(None) };
     }
+
     let (identity, identity_record) =
         read_dual_record(disk, Identity::FILE, Identity::KIND, Identity::decode)?;
     let (hard_state, hard_state_record) =
         read_dual_record(disk, FileName::HardState, RecordKind::HardState, hard_state::decode)?;
+
     let snapshots = Snapshots::found(disk, &files);
     let snapshot = match snapshots.newest() {
         Some(index) => Some(read_meta(disk, index, identity)?),
         None => None,
     };
+
     let replay = wal::replay(disk, identity.node, segment_bytes, &files)?;
     let mark = end_mark::check(disk, identity.node, replay.wal.last_block())?;
     let mut report = RecoveryReport {
@@ -319,18 +317,20 @@ pub(super) fn recover(
         hard_state_repaired: hard_state_record.differed,
         wal_version: replay.version,
     };
+
     let mut repairs = tidy(&files, &snapshots);
     repairs.extend(identity_record.repairs);
     repairs.extend(hard_state_record.repairs);
     let promise = Identity::promise_in(&identity_record.payload);
     let acceptor = acceptor::recover(disk, &files, (identity.node, promise), &mut repairs)?;
+
     let (mut wal, mut entries) = reconcile(replay, snapshot.as_ref(), &mut repairs, &mut report)?;
     if identity.cluster.is_none() && entries.count() > 0 {
-        // The server crashed after it stored the first entry of a cluster and before it stored the
-        // cluster's id. The entry must not reappear after this server has joined another cluster.
+        // The server crashed after it stored a cluster's first entry but before it stored the cluster's id. Discard that entry, or it could reappear after the server has joined another cluster.
         wal.restart(Index(0), &mut repairs);
         entries = StoredLog::default();
     }
+
     let mut storage = Storage::recovered(
         (identity, identity_record.record),
         (hard_state, hard_state_record.record),
@@ -365,17 +365,17 @@ pub(super) fn list(disk: &impl Disk) -> Result<Vec<FileName>, RecoveryError> {
     Ok(files)
 }
 
-/// Returns whether only a server that had an identity can have written `file`.
+/// Returns whether `file` proves that a server has run in this directory, because it is only written after the identity exists.
 fn holds_history(disk: &impl Disk, file: FileName) -> Result<bool, RecoveryError> {
     match file {
-        // The first segment is created before the identity, with zeros after its header.
+        // The first segment is created before the identity, so it only counts if it has data after its header.
         FileName::Segment(SegmentId(1)) => {
             let blocks = disk.read_at(file, BLOCK_BYTES as u64, wal::SEGMENT_BYTES as usize);
             let blocks = blocks.map_err(|source| RecoveryError::Read { file, source })?;
             Ok(blocks.iter().any(|byte| *byte != 0))
         }
         FileName::Segment(_) | FileName::Snapshot(_) | FileName::SnapshotTemp(..) => Ok(true),
-        // Earlier releases leave these behind when they quarantine the other files.
+        // These prove nothing, because earlier releases leave them behind when they quarantine the other files.
         FileName::LogEnd | FileName::Founding | FileName::FoundingTemp => Ok(false),
         FileName::Identity | FileName::IdentityTemp | FileName::HardState | FileName::Spare(_) => {
             Ok(false)
@@ -383,8 +383,7 @@ fn holds_history(disk: &impl Disk, file: FileName) -> Result<bool, RecoveryError
     }
 }
 
-/// Returns whether a term was ever made durable, which precedes every acknowledgement. If the
-/// record cannot be read, its first write never finished.
+/// Returns whether a term or vote was ever stored, which a server does before it acknowledges anything. An unreadable record counts as false, since its first write may not have finished.
 fn has_seen_a_term(disk: &impl Disk) -> bool {
     read_dual_record(disk, FileName::HardState, RecordKind::HardState, hard_state::decode)
         .is_ok_and(|(hard_state, _)| hard_state != HardState::default())
@@ -408,6 +407,7 @@ pub(super) fn read_dual_record<T>(
     Ok((value, read))
 }
 
+/// Reads the header of the snapshot at `index`, and checks it against the file name and the server's cluster.
 fn read_meta(
     disk: &impl Disk,
     index: Index,
@@ -443,7 +443,7 @@ fn tidy(files: &[FileName], snapshots: &Snapshots) -> Vec<DiskOp> {
     files.iter().copied().filter(outdated).map(|file| DiskOp::Remove { file }).collect()
 }
 
-/// Joins the log and the snapshot according to the table in the module docs.
+/// Checks the log against the snapshot, and returns the entries after the snapshot. Restarts the log if it ends before the snapshot or conflicts with it.
 fn reconcile(
     replay: Replay,
     snapshot: Option<&SnapshotMeta>,
@@ -452,12 +452,14 @@ fn reconcile(
 ) -> Result<(wal::Wal, StoredLog), RecoveryError> {
     let Replay { mut wal, base, mut entries, repairs: log_repairs, .. } = replay;
     repairs.extend(log_repairs);
+
     let snapshot_index = snapshot.map_or(Index(0), |meta| meta.index);
     let base = base.unwrap_or_default();
     if base > snapshot_index {
         return Err(RecoveryError::Unjoined { base, snapshot: snapshot_index });
     }
-    // Compares the entry at the snapshot's index. A log that begins right after it has none.
+
+    // The log agrees with the snapshot if it starts right after it, or has an entry with the same index and term.
     let agrees =
         base == snapshot_index || entries.term(snapshot_index) == snapshot.map(|meta| meta.term);
     entries.drop_before(snapshot_index.next());
@@ -466,5 +468,10 @@ fn reconcile(
         wal.restart(snapshot_index, repairs);
         return Ok((wal, StoredLog::default()));
     }
+
+    debug_assert!(
+        entries.first().is_none_or(|first| first == snapshot_index.next()),
+        "the recovered entries start right after the snapshot"
+    );
     Ok((wal, entries))
 }

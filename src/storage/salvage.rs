@@ -1,13 +1,12 @@
-//! Chooses what can be saved from a damaged data directory, and reports what cannot.
+//! Chooses which data can be saved from a corrupt data directory, and reports what is lost.
 //!
 //! ```text
-//!               newest intact snapshot | entries | damage | intact entries
+//!               newest intact snapshot | entries | corruption | intact entries
 //!  consistent   <-------------------------------->
-//!  all          <-------------------------------->        <-------------->
+//!  all          <-------------------------------->            <-------------->
 //! ```
 //!
-//! Salvage only reads. Its result is never a member's state: a
-//! server that lost acknowledged entries must not vote.
+//! Salvage never writes to the directory. Its result is only used to make a backup, never as a member's state, because a server that has lost acknowledged entries must not vote.
 
 use std::cell::OnceCell;
 use std::io;
@@ -22,63 +21,63 @@ use super::snapshot::{self, SnapshotPart, read_intact_parts, read_snapshot};
 use super::wal::{self, Run, SEGMENT_BYTES, WAL_VERSION};
 use crate::types::{ClusterId, Configuration, Entry, EntryKind, Index, NodeId, SnapshotMeta};
 
-/// The data that a backup of a damaged directory is made of.
+/// The data that was salvaged from a corrupt directory, from which a backup can be made.
 #[derive(Debug, Default)]
 pub struct Salvage {
-    /// The cluster, unless the identity is lost.
+    /// The cluster's id, unless the identity file is lost.
     pub cluster: Option<ClusterId>,
     /// The snapshot to load with [`read_intact_parts`]. Its index is 0 if there is none.
     pub snapshot: SnapshotMeta,
-    /// The number of versions that the snapshot lacks, if it is known.
+    /// The number of key versions that are missing from the snapshot, if known.
     pub missing_versions: Option<u64>,
-    /// The entries to apply afterwards, in ascending order.
+    /// The log entries to apply after the snapshot, in ascending order.
     pub entries: Vec<Entry>,
-    /// The damage, and the data that is missing.
+    /// The corruption that was found, and the data that is missing.
     pub findings: Vec<Finding>,
 }
 
 /// A line of the report of a salvage.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum Finding {
-    /// A file is damaged. Other files may have its data.
+    /// A file is corrupt. Its data may still exist in other files.
     #[error("{0}")]
     Damage(String),
-    /// The entries from the first to the second index are not saved.
+    /// The log entries from the first to the second index, inclusive, could not be saved.
     #[error("missing: the writes of log entries {0} to {1}")]
     Entries(Index, Index),
-    /// So many versions in a snapshot are not saved.
+    /// This number of key versions in the snapshot could not be saved.
     #[error("missing: {1} versions of keys in {0}")]
     Versions(FileName, u64),
-    /// A snapshot lacks its footer, which has the number of its versions.
+    /// The snapshot's footer is lost, so the number of missing key versions is unknown.
     #[error("missing: an unknown number of keys in {0}")]
     UnknownVersions(FileName),
-    /// Intact data follows the damage.
+    /// Intact data follows the corruption, but was left out to keep the result consistent.
     #[error("left out: intact data behind the damage; --salvage=all includes it")]
     LeftOut,
-    /// So many leases of intact keys are lost, and are replaced by ones with this time to live in seconds.
+    /// Some leases of intact keys are lost and were replaced. The fields are their number, and the replacements' time to live in seconds.
     #[error(
         "missing: the time to live of {0} leases; their keys are saved, and expire after {1} s without a renewal"
     )]
     Leases(usize, u64),
-    /// An intact change of users or roles cannot be applied, for this reason.
+    /// The change of users or roles at this index is intact but cannot be applied. The string is the reason.
     #[error("missing: a change of users or roles in log entry {0}, which may need lost data: {1}")]
     AuthChange(Index, String),
-    /// An intact entry turns access control on, but the user root or its role is lost.
+    /// An intact entry enables access control, but the user root or its role is lost.
     #[error(
         "missing: the user root; access control is off in this file, so turn it on before clients connect"
     )]
     Root,
-    /// The end of a log can be lost without a trace.
+    /// The index of the last entry that was found. It is always reported, because the loss of later entries may be undetectable.
     #[error("the last log entry found is {0}; later ones, if there were any, are missing")]
     End(Index),
 }
 
-/// The facts about its server that a damaged data directory still has.
+/// The information about a server that can still be read from its corrupt data directory.
 #[derive(Debug, Default)]
 pub struct Remains {
-    /// The node id.
+    /// The server's node id, if it is readable.
     pub node: Option<NodeId>,
-    /// The cluster: `Some(None)` if the server never joined one.
+    /// The server's cluster: `None` if it is unreadable, and `Some(None)` if the server never joined one.
     pub cluster: Option<Option<ClusterId>>,
     /// The latest configuration that can be read.
     pub configuration: Configuration,
@@ -86,19 +85,17 @@ pub struct Remains {
     pub spare_bytes: u64,
 }
 
-/// Reads what a server needs to find its cluster from a damaged directory.
+/// Reads from a corrupt directory the ids and the configuration that a server needs to find its cluster again.
 ///
 /// # Errors
-/// When the directory cannot be listed, a read fails for another cause than damage, or a later release
-/// wrote any of its files.
+/// When the directory cannot be listed, a read fails for a reason other than corruption, or a later release wrote any of its files.
 pub fn remains(disk: &impl Disk) -> Result<Remains, RecoveryError> {
     let disk = Observed { disk, failure: OnceCell::new() };
     let found = intact_remains(&disk);
     disk.failure.into_inner().map_or(found, Err)
 }
 
-/// A disk that records the first read that fails without damage. Code that skips damage also skips
-/// such a read, although its data may be intact.
+/// Wraps a disk, and records the first read error that does not indicate corruption. The salvage code skips every failed read, so without this a transient error would make intact data look lost.
 struct Observed<'a, D> {
     disk: &'a D,
     failure: OnceCell<RecoveryError>,
@@ -131,6 +128,7 @@ fn intact_remains(disk: &impl Disk) -> Result<Remains, RecoveryError> {
             return Err(RecoveryError::Version { file, version });
         }
     }
+
     let files = recovery::list(disk)?;
     let identity = read_identity(disk).ok().flatten();
     let header =
@@ -139,6 +137,7 @@ fn intact_remains(disk: &impl Disk) -> Result<Remains, RecoveryError> {
         });
     let (cluster, meta) = header.unzip();
     let meta = meta.unwrap_or_default();
+
     let node = identity.map(|it| it.node).or_else(|| wal::named_node(disk, &files));
     let runs = wal::intact_runs(disk, node, &files);
     let logged = runs
@@ -146,6 +145,7 @@ fn intact_remains(disk: &impl Disk) -> Result<Remains, RecoveryError> {
         .flat_map(|run| &run.entries)
         .rfind(|entry| entry.kind() == EntryKind::Configuration && entry.index() > meta.index);
     let logged = logged.and_then(|entry| Configuration::decode(entry.body()).ok());
+
     let spares = files.iter().filter(|file| matches!(file, FileName::Spare(_)));
     Ok(Remains {
         node,
@@ -155,10 +155,10 @@ fn intact_remains(disk: &impl Disk) -> Result<Remains, RecoveryError> {
     })
 }
 
-/// Returns the identity, unless it is missing or damaged.
+/// Returns the server's identity, or `None` if its file is missing or corrupt.
 ///
 /// # Errors
-/// When a read fails for another cause.
+/// When the read fails for a reason other than corruption.
 pub fn read_identity(disk: &impl Disk) -> io::Result<Option<Identity>> {
     match recovery::read_dual_record(disk, Identity::FILE, Identity::KIND, Identity::decode) {
         Err(RecoveryError::Read { source, .. }) if source.kind() != UNREADABLE => Err(source),
@@ -166,7 +166,7 @@ pub fn read_identity(disk: &impl Disk) -> io::Result<Option<Identity>> {
     }
 }
 
-/// Finds the last state before any damage. With `skips_damage`, adds the intact data behind it.
+/// Finds the last consistent state before any corruption. With `skips_damage`, also includes the intact data after the corruption.
 ///
 /// # Errors
 /// When the directory cannot be listed, or a later release wrote it.
@@ -174,6 +174,8 @@ pub fn salvage(disk: &impl Disk, skips_damage: bool) -> Result<Salvage, Recovery
     let files = recovery::list(disk)?;
     let identity = read_identity(disk).ok().flatten();
     let mut found = Salvage { cluster: identity.and_then(|it| it.cluster), ..Salvage::default() };
+
+    // Run a normal recovery only to report what is wrong.
     match recovery::recover(disk, SEGMENT_BYTES) {
         Ok(recovered) => {
             if let Some((file, offset)) = recovered.and_then(|it| it.report.torn_block) {
@@ -183,16 +185,20 @@ pub fn salvage(disk: &impl Disk, skips_damage: bool) -> Result<Salvage, Recovery
         }
         Err(error) => found.note(error)?,
     }
+
+    // The consistent state is the newest intact snapshot plus the entries that directly follow it.
     let damaged = found.choose_snapshot(disk, &files)?;
     let runs = wal::intact_runs(disk, identity.map(|it| it.node), &files);
     let joined = runs.iter().rev().find_map(|run| continuation(run, &found.snapshot));
     found.entries = joined.unwrap_or_default().to_vec();
 
+    // Look for intact data beyond that state: parts of a newer snapshot, or later entries.
     let reached = found.last();
     let mut later = damaged.iter().filter(|index| **index > reached);
     let partial = later.find_map(|index| partial_snapshot(disk, *index));
     let intact = || runs.iter().flat_map(|run| &run.entries);
     let has_more = partial.is_some() || intact().any(|entry| entry.index() > reached);
+
     if skips_damage {
         if let Some((meta, missing)) = partial {
             let file = FileName::Snapshot(meta.index);
@@ -207,6 +213,8 @@ pub fn salvage(disk: &impl Disk, skips_damage: bool) -> Result<Salvage, Recovery
         }
         intact().for_each(|entry| found.push(entry));
     }
+
+    // Report the entries that are known to have existed but are not saved.
     let known = runs.iter().map(Run::last).chain(damaged.iter().copied()).max().unwrap_or_default();
     let last = found.last();
     if known > last {
@@ -224,7 +232,7 @@ impl Salvage {
         self.entries.last().map_or(self.snapshot.index, Entry::index)
     }
 
-    /// Chooses the newest intact snapshot. Returns the damaged ones after it, newest first.
+    /// Chooses the newest intact snapshot. Returns the indexes of the newer, corrupt snapshots, newest first.
     fn choose_snapshot(
         &mut self,
         disk: &impl Disk,
@@ -251,7 +259,7 @@ impl Salvage {
         Ok(damaged)
     }
 
-    /// Adds an entry, unless it is saved already or a later leader has replaced it.
+    /// Adds an entry, unless its index is already saved or its term is lower than the last saved one, which means that a later leader has replaced it.
     fn push(&mut self, entry: &Entry) {
         let next = self.last().next();
         let term = self.entries.last().map_or(self.snapshot.term, Entry::term);
@@ -264,6 +272,7 @@ impl Salvage {
         self.entries.push(entry.clone());
     }
 
+    /// Adds `error` to the findings. A file from a later release is not corruption, so that error is returned instead.
     fn note(&mut self, error: RecoveryError) -> Result<(), RecoveryError> {
         if matches!(error, RecoveryError::Version { .. }) {
             return Err(error);
@@ -274,14 +283,14 @@ impl Salvage {
     }
 }
 
-/// Returns the entries of `run` after a snapshot, if it has the same history.
+/// Returns the entries of `run` that follow `snapshot`, or `None` if the run does not connect to the snapshot or conflicts with it.
 fn continuation<'a>(run: &'a Run, snapshot: &SnapshotMeta) -> Option<&'a [Entry]> {
     let covered = snapshot.index.0.checked_sub(run.base?.0)?;
     let (before, after) = run.entries.split_at_checked(covered as usize)?;
     before.last().is_none_or(|entry| entry.term() == snapshot.term).then_some(after)
 }
 
-/// Returns the header of a damaged snapshot, if that is intact, and the number of lost versions.
+/// Returns the header of a corrupt snapshot if the header is intact, and the number of lost key versions if it is known.
 fn partial_snapshot(disk: &impl Disk, index: Index) -> Option<(SnapshotMeta, Option<u64>)> {
     let file = FileName::Snapshot(index);
     let mut header = None;

@@ -1,13 +1,12 @@
-//! Verifies the files that a restart would read while the server runs, and repairs damage from
-//! memory.
+//! Verifies, while the server runs, the files that a restart would read, and repairs corruption from the state in memory.
 //!
-//! | damaged | repair |
+//! | corrupt | repair |
 //! |---|---|
-//! | a copy of the identity, or of term and vote | writes that copy again |
-//! | the newest snapshot | needs a new snapshot, even at the same index |
-//! | a segment | needs a new snapshot, and removes the segment (`wal/scrub.rs`) |
+//! | a copy of the identity, or of term and vote | rewrite that copy |
+//! | the newest snapshot | take a new snapshot, even at the same index |
+//! | a segment | take a new snapshot, then remove the segment (`wal/scrub.rs`) |
 //!
-//! A pass covers what was durable when it began. It ignores files that were replaced since.
+//! A pass covers the data that was durable when it began. It skips files that have been replaced since.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
@@ -20,10 +19,10 @@ use super::wal::{SegmentId, SegmentScan, Wal};
 use super::{SnapshotDecoder, Storage};
 use crate::types::Index;
 
-/// The files of [`Storage::records`].
+/// The files of the two-copy records, in the order of [`Storage::records`].
 const RECORDS: [FileName; 2] = [FileName::Identity, FileName::HardState];
 
-/// One pass over the files of a server.
+/// One pass that reads and verifies all durable files of a server, chunk by chunk.
 #[derive(Debug, Default)]
 pub struct Scrub {
     parts: VecDeque<Part>,
@@ -31,7 +30,7 @@ pub struct Scrub {
 
 #[derive(Debug)]
 enum Part {
-    /// A copy of the record with this number among [`RECORDS`], after `sequence` updates.
+    /// One copy of the record in `RECORDS[record]`. It is skipped if the record was updated since `sequence`.
     Copy {
         record: usize,
         offset: u64,
@@ -45,14 +44,14 @@ enum Part {
     Segment(SegmentScan),
 }
 
-/// The state that [`Storage`] keeps for scrubs.
+/// The state that [`Storage`] keeps between scrub passes: what is durable and may be verified, and which record copies need repair.
 #[derive(Debug)]
 pub(super) struct Scrubbed {
     /// The number of durable updates of each record.
     sequences: [u64; 2],
-    /// The end of the durable log.
+    /// The segment and the offset at which the durable log ends.
     log_end: (SegmentId, u64),
-    /// The damaged copies of records, by file and offset.
+    /// The corrupt copies of records, by file and offset.
     damaged: BTreeSet<(FileName, u64)>,
 }
 
@@ -64,7 +63,7 @@ impl Scrubbed {
 }
 
 impl Scrub {
-    /// Begins a pass.
+    /// Begins a pass over the data that is durable now.
     #[must_use]
     pub fn new(storage: &Storage) -> Scrub {
         let Scrubbed { sequences, log_end, .. } = storage.scrubbed;
@@ -78,10 +77,10 @@ impl Scrub {
         Scrub { parts: copies.chain(snapshot).chain(segments).collect() }
     }
 
-    /// Returns the file, offset and size of the next read, or `None` at the end of the pass. Only
-    /// a large block of the log exceeds `piece_bytes`, which must be at least 8 KiB.
+    /// Returns the file, offset and size of the next read, or `None` at the end of the pass. `piece_bytes` must be at least 8 KiB. A read is larger than that only if a single log block is.
     #[must_use]
     pub fn next_read(&self, piece_bytes: usize) -> Option<(FileName, u64, usize)> {
+        debug_assert!(piece_bytes >= 2 * BLOCK_BYTES, "a chunk holds a segment's header and a block's");
         Some(match self.parts.front()? {
             Part::Copy { record, offset, .. } => (RECORDS[*record], *offset, BLOCK_BYTES),
             Part::Snapshot { index, offset, .. } => {
@@ -94,13 +93,13 @@ impl Scrub {
         })
     }
 
-    /// Verifies the result of that read. Notes damage in `storage`, and returns the damaged file.
+    /// Verifies the result of the read that [`next_read`](Scrub::next_read) has requested. If it shows corruption, records that in `storage` and returns the corrupt file.
     pub fn verify(&mut self, read: io::Result<Bytes>, storage: &mut Storage) -> Option<FileName> {
         let mut part = self.parts.pop_front().filter(|part| part.is_in_use(storage))?;
         let is_last = match read {
             Ok(piece) => part.verify(&piece, storage),
             Err(error) if error.kind() == UNREADABLE => None,
-            // The next pass tries the file again.
+            // Other errors do not prove corruption. Skip the file; the next pass tries it again.
             Err(_) => Some(true),
         };
         match is_last {
@@ -113,6 +112,7 @@ impl Scrub {
 }
 
 impl Part {
+    /// Returns whether the data is still current, rather than overwritten or removed since the pass began.
     fn is_in_use(&self, storage: &Storage) -> bool {
         match self {
             Part::Copy { record, sequence, .. } => {
@@ -123,7 +123,7 @@ impl Part {
         }
     }
 
-    /// Returns whether the piece was the last one, or `None` at damage.
+    /// Verifies one chunk. Returns `Some(true)` if it was the last one, `Some(false)` if more follow, and `None` if it is corrupt.
     fn verify(&mut self, piece: &Bytes, storage: &Storage) -> Option<bool> {
         match self {
             Part::Copy { record, .. } => {
@@ -158,32 +158,30 @@ impl Part {
 }
 
 impl Storage {
-    /// Notes that all ops of the log are done, so that a [`Scrub`] may read what they wrote, and the
-    /// [mark](Storage::mark) may name it.
+    /// Records that all log operations returned so far are done. From then on, a [`Scrub`] may verify what they wrote, and the [end mark](Storage::mark) may point to it.
     pub fn log_written(&mut self) {
         self.scrubbed.sequences = self.records().map(|record| record.sequence());
         self.scrubbed.log_end = self.wal.end();
         self.end_mark.follow(self.wal.last_block());
     }
 
-    /// Returns whether a [`Scrub`] has found damage that is not repaired.
+    /// Returns whether corruption has been found that is not repaired yet.
     #[must_use]
     pub fn is_damaged(&self) -> bool {
         self.snapshots.is_damaged || self.wal.is_damaged() || !self.scrubbed.damaged.is_empty()
     }
 
-    /// Returns whether a repair waits for a snapshot, and one at `applied` would do.
+    /// Returns whether a repair is waiting for a snapshot, and a snapshot at the index `applied` would be recent enough.
     #[must_use]
     pub fn needs_snapshot(&self, applied: Index) -> bool {
         let is_missing = |needed| self.snapshot_index() < needed && needed <= applied;
         self.snapshots.is_damaged || self.wal.damaged_until().is_some_and(is_missing)
     }
 
-    /// Returns the ops of the log that take the next step of the repairs. Call it repeatedly while
-    /// the storage [is damaged](Storage::is_damaged).
+    /// Returns the log operations for the next step of repairing corruption. Call it repeatedly while the storage [is corrupt](Storage::is_damaged).
     #[must_use]
     pub fn repair(&mut self) -> Vec<DiskOp> {
-        // Only the damaged copy is written: a crash must not tear the other one.
+        // Rewrite only the corrupt copy of a record, so that a crash cannot tear the intact one.
         let copies = std::mem::take(&mut self.scrubbed.damaged).into_iter();
         let write = |(file, offset)| BlockWrite::new(file, offset, vec![self.record_copy(file)]);
         let mut ops = copies.map(write).map(DiskOp::WriteDurable).collect();

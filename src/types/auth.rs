@@ -1,4 +1,4 @@
-//! Defines users and roles as the log and snapshots hold them. Field numbers are a format on disk.
+//! Defines users, roles and changes to them, as stored in the log and in snapshots. The protobuf field numbers are part of the on-disk format and must not change.
 
 use std::fmt;
 
@@ -9,17 +9,17 @@ use prost::{Message, Oneof};
 use crate::proto::authpb::{self, Permission};
 use crate::proto::etcdserverpb as pb;
 
-/// The largest encoded [`AuthChange`].
+/// The maximum size of an encoded [`AuthChange`].
 pub const MAX_AUTH_CHANGE_BYTES: usize = 16 << 10;
 
-/// Names a user with one password. A new password gets a new id, and no id is used twice.
+/// Identifies a user together with their current password. A password change assigns a new id, and ids are never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct UserId(pub u64);
 
 impl UserId {
     /// A client without credentials.
     pub const NOBODY: UserId = UserId(0);
-    /// A server itself, which has all rights.
+    /// The server itself, which has all permissions.
     pub const SERVER: UserId = UserId(u64::MAX);
 }
 
@@ -35,39 +35,39 @@ impl NameHash {
     }
 }
 
-/// A user.
+/// A user account for authentication and access control.
 #[derive(Clone, PartialEq, Eq, Message)]
 #[prost(skip_debug)]
 pub struct User {
     /// The name, which is also the common name of the user's certificates.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// A bcrypt hash. No password matches an empty one.
+    /// The bcrypt hash of the password. If it is empty, every password is rejected.
     #[prost(bytes = "bytes", tag = "2")]
     pub password: Bytes,
-    /// In ascending order.
+    /// The names of the user's roles, in ascending order.
     #[prost(string, repeated, tag = "3")]
     pub roles: Vec<String>,
-    /// The user never gets a password.
+    /// True if the user was created without a password and can never log in with one.
     #[prost(bool, tag = "4")]
     pub no_password: bool,
-    /// The number of its [`UserId`].
+    /// The user's current [`UserId`].
     #[prost(uint64, tag = "5")]
     pub id: u64,
 }
 
-/// A role.
+/// A named set of permissions that can be granted to users.
 #[derive(Clone, PartialEq, Message)]
 pub struct Role {
-    /// The name.
+    /// The name by which users refer to the role.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// In ascending order of their keys.
+    /// The key ranges that the role may access, sorted by start key.
     #[prost(message, repeated, tag = "2")]
     pub permissions: Vec<Permission>,
 }
 
-/// Some users and roles of a snapshot. The other fields are the same in each part.
+/// One part of the access control state in a snapshot. Users and roles may be spread over several parts. All other fields are repeated in every part.
 #[derive(Clone, PartialEq, Message)]
 #[prost(skip_debug)]
 pub struct AuthPart {
@@ -77,19 +77,19 @@ pub struct AuthPart {
     /// The revision that etcd's `AuthStatus` reports.
     #[prost(uint64, tag = "2")]
     pub revision: u64,
-    /// The number of all changes.
+    /// The total number of changes to the access control state.
     #[prost(uint64, tag = "3")]
     pub version: u64,
-    /// The key that signs tokens. A backup has none.
+    /// The key that signs auth tokens. Backups omit it.
     #[prost(bytes = "bytes", tag = "4")]
     pub token_key: Bytes,
-    /// The version from which on that key is in use.
+    /// The value of `version` when `token_key` came into use.
     #[prost(uint64, tag = "5")]
     pub token_key_version: u64,
-    /// Some users.
+    /// The users in this part.
     #[prost(message, repeated, tag = "6")]
     pub users: Vec<User>,
-    /// Some roles.
+    /// The roles in this part.
     #[prost(message, repeated, tag = "7")]
     pub roles: Vec<Role>,
 }
@@ -98,13 +98,13 @@ pub struct AuthPart {
 #[derive(Clone, PartialEq, Oneof)]
 #[prost(skip_debug)]
 pub enum AuthChange {
-    /// Turns access control on, with this key for tokens.
+    /// Enables access control, and sets the key that signs tokens.
     #[prost(bytes = "bytes", tag = "1")]
     Enable(Bytes),
-    /// Turns access control off, and forgets the key.
+    /// Disables access control, and discards the key that signs tokens.
     #[prost(message, tag = "2")]
     Disable(()),
-    /// Sets the key for tokens if there is none, as after a restore. It needs no right.
+    /// Sets the key that signs tokens if there is none, such as after a restore. This change requires no permission.
     #[prost(bytes = "bytes", tag = "3")]
     SetTokenKey(Bytes),
     /// Adds a user without roles.
@@ -116,10 +116,10 @@ pub enum AuthChange {
     /// Sets the password of the user with this name.
     #[prost(message, tag = "6")]
     SetPassword(User),
-    /// Gives a user a role.
+    /// Grants a role to a user.
     #[prost(message, tag = "7")]
     GrantRole(pb::AuthUserGrantRoleRequest),
-    /// Takes a role from a user.
+    /// Revokes a role from a user.
     #[prost(message, tag = "8")]
     RevokeRole(pb::AuthUserRevokeRoleRequest),
     /// Adds a role with this name.
@@ -128,14 +128,15 @@ pub enum AuthChange {
     /// Deletes the role with this name.
     #[prost(string, tag = "10")]
     DeleteRole(String),
-    /// Gives a role a permission.
+    /// Grants a permission to a role.
     #[prost(message, tag = "11")]
     GrantPermission(pb::AuthRoleGrantPermissionRequest),
-    /// Takes a permission from a role.
+    /// Revokes a permission from a role.
     #[prost(message, tag = "12")]
     RevokePermission(pb::AuthRoleRevokePermissionRequest),
 }
 
+/// Wraps [`AuthChange`] for decoding, because prost decodes a oneof only as part of a message.
 #[derive(Message)]
 struct LoggedChange {
     #[prost(oneof = "AuthChange", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12")]
@@ -143,7 +144,7 @@ struct LoggedChange {
 }
 
 impl AuthChange {
-    /// Decodes a change. The result shares no memory with `bytes`, which may be a whole entry.
+    /// Decodes a change. The result is a copy, so it does not keep alive the log entry that contains `bytes`.
     pub(super) fn decode(bytes: &[u8]) -> Option<AuthChange> {
         LoggedChange::decode(bytes).ok()?.change
     }

@@ -1,35 +1,30 @@
-//! Chooses the revision at which a cluster continues after a restore, a recovery or a force.
+//! Chooses the revision at which a cluster continues after a restore from a backup or a forced recovery.
 //!
-//! Clients have seen revisions that the new cluster lacks, and nothing tells how many. If it used one of them again,
-//! an outdated compare would succeed, a lock's fence would fall, and a watch would miss events. A fixed distance does
-//! not prevent that: two restores of one backup would continue at the same revision. So the wall clock gives the
-//! revision, at a rate that exceeds a cluster's average rate of writes.
+//! Clients may have seen revisions that the new cluster has lost, and there is no way to know how many. If the cluster reused one of them, an outdated compare could succeed, a lock's fencing revision could go backwards, and a watch could miss events. Adding a fixed amount is not enough, because two restores of the same backup would continue at the same revision. The new revision is therefore derived from the wall clock, at a rate above any cluster's average write rate.
 //!
-//! The revision at which the cluster continues has no events, and neither has the one before it. That one becomes the
-//! compacted revision, because a store cannot tell an empty compacted revision from one whose deletes it has given up.
-//! It would cancel the watch of a client that lists the keys and then watches from the list's revision.
+//! Neither the new revision nor the one before it has events. The compacted revision is set to the earlier of the two. A store cannot distinguish a compacted revision without events from one whose delete events it has discarded, so compacting at the new revision would cancel the watch of a client that lists the keys and then watches from the revision of that list.
 //!
-//! The clock's number fits the 47 bits of [`MAX_BUMPED_REVISION`] until 2070, and the 14 digits that Lua prints until 2057.
+//! The clock-derived revision stays below [`MAX_BUMPED_REVISION`] (47 bits) until 2070. Until 2057 it has at most 14 digits, which is all that Lua prints exactly.
 
 use super::{MAX_BUMPED_REVISION, Revision};
 
 /// The start of 2026, in Unix milliseconds.
 const EPOCH_MS: u64 = 1_767_225_600_000;
-/// The revisions by which the clock advances in a millisecond.
+/// The number of revisions by which the clock-derived revision grows per millisecond.
 const REVISIONS_PER_MS: u64 = 100;
-/// The least distance if the clock is behind the revision. It covers a day at 11,000 writes a second.
+/// The minimum increase if the store's revision is already ahead of the clock-derived one. It covers a day at 11,000 writes per second.
 const FALLBACK: u64 = 1_000_000_000;
 
-/// A rise of the revision, which also drops the history.
+/// A request to raise the store's revision above any that clients may have seen. This also discards the history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Bump {
-    /// The least rise, as `--bump-revision` gives it. 0 keeps the revision and the history.
+    /// The minimum increase of the revision, from `--bump-revision`. 0 keeps the revision and the history.
     pub least: u64,
     /// The wall clock, in Unix milliseconds.
     pub unix_ms: u64,
 }
 
-/// The reason why a bump would leave too few revisions.
+/// The reason why a bump is rejected: too few revisions would remain for later writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BumpError {
     /// The wall clock is decades ahead.
@@ -38,7 +33,7 @@ pub enum BumpError {
     /// The revision is near its limit already.
     #[error("revision {0} is too high to be raised; keep it with --bump-revision=0")]
     Revision(Revision),
-    /// The least rise, and its limit.
+    /// The requested minimum increase (first field) exceeds the largest possible one (second field).
     #[error("--bump-revision {0} is too large; give at most {1}")]
     Least(u64, u64),
 }
@@ -46,10 +41,10 @@ pub enum BumpError {
 impl Bump {
     /// Keeps the revision and the history.
     pub const NONE: Bump = Bump { least: 0, unix_ms: 0 };
-    /// The least rise if the operator names none. The clock alone decides then.
+    /// The minimum increase if the operator specifies none. The new revision then depends only on the clock.
     pub const DEFAULT_LEAST: u64 = 1;
 
-    /// Returns the bump that raises a revision to the clock's number, and keeps a higher one.
+    /// Returns a bump to the clock-derived revision, or [`Bump::NONE`] if `revision` is not far enough below that.
     #[must_use]
     pub fn to_clock(revision: Revision, unix_ms: u64) -> Bump {
         let bump = Bump { least: Bump::DEFAULT_LEAST, unix_ms };
@@ -62,7 +57,7 @@ impl Bump {
         revision.prev()
     }
 
-    /// Returns true if the clock's number would leave the compacted revision above all writes.
+    /// Returns true if a bump to the clock-derived revision would put the compacted revision above `revision`, the store's last write.
     fn is_clock_ahead_of(self, revision: Revision) -> bool {
         Bump::compacted_at(Revision(by_clock(self.unix_ms))) > revision
     }
@@ -70,7 +65,7 @@ impl Bump {
     /// Returns the revision at which a store with this `revision` continues.
     ///
     /// # Errors
-    /// When that would exceed [`MAX_BUMPED_REVISION`].
+    /// When the new revision would exceed [`MAX_BUMPED_REVISION`].
     pub fn apply(self, revision: Revision) -> Result<Revision, BumpError> {
         let Bump { least, unix_ms } = self;
         if least == 0 {
@@ -82,7 +77,7 @@ impl Bump {
             return Err(BumpError::Clock);
         }
 
-        // A clock that is behind still advances, so its last digits tell two attempts apart.
+        // If the clock is behind the revision, add a fixed amount plus the clock's low digits, so that two restores of the same backup still get different revisions.
         let start = if self.is_clock_ahead_of(revision) {
             by_clock
         } else {
@@ -92,7 +87,7 @@ impl Bump {
             return Err(BumpError::Revision(revision));
         };
 
-        // The least rise counts from the clock's number. From the revision, each attempt would give the same result.
+        // If `start` does not satisfy the minimum increase, add that increase to `start`. Adding it to `revision` would give every restore of the same backup the same result.
         if least <= start - revision.0 {
             Ok(Revision(start))
         } else if least <= max_least {
@@ -103,6 +98,7 @@ impl Bump {
     }
 }
 
+/// Converts a wall-clock time to a revision.
 fn by_clock(unix_ms: u64) -> u64 {
     unix_ms.saturating_sub(EPOCH_MS).saturating_mul(REVISIONS_PER_MS)
 }

@@ -1,4 +1,4 @@
-//! The faults of a member's certificates that do not keep it from running.
+//! Defines warnings about a member's TLS certificates: problems that do not stop the running member.
 
 use jiff::Timestamp;
 use prost::Message;
@@ -9,16 +9,16 @@ const UNUSABLE_FILES: &str = "the certificate or key files cannot be used, so th
 /// The reasons why new connections to a member fail, or soon will. Members send them to each other.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct CertificateWarnings {
-    /// The end of the member's certificate in Unix seconds, if that is near or past.
+    /// The expiry time of the member's certificate in Unix seconds, if it is near or past.
     #[prost(uint64, optional, tag = "1")]
     pub expiry: Option<u64>,
-    /// The same for its CA.
+    /// The expiry time of the CA certificate in Unix seconds, if it is near or past.
     #[prost(uint64, optional, tag = "2")]
     pub ca_expiry: Option<u64>,
-    /// The certificate is valid for no host that the member advertises to clients.
+    /// The certificate covers none of the hosts that the member advertises to clients.
     #[prost(bool, tag = "3")]
     pub lacks_host: bool,
-    /// A start would fail with the present files.
+    /// The certificate or key files now on disk are unusable, so a restart would fail.
     #[prost(bool, tag = "4")]
     pub has_unusable_files: bool,
 }

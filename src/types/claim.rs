@@ -1,5 +1,6 @@
-//! Defines the claims on the keys of locks, as the log and snapshots hold them. `store/claim.rs`
-//! explains their use. Field numbers, and the transaction of a claim, are a format on disk.
+//! Defines lock claims, as stored in the log and in snapshots. A claim records that a `Lock` or `Campaign` call relies on a key, so that cancelling one call does not delete a key that its retry still needs. `store/claim.rs` explains the protocol.
+//!
+//! The protobuf field numbers and the transaction that a claim expands to are part of the on-disk format and must not change.
 
 use bytes::Bytes;
 use prost::Message;
@@ -8,10 +9,10 @@ use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUn
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{Compare, PutRequest, RangeRequest, RequestOp, TxnRequest};
 
-/// Creates the key of a candidate unless it exists, and records the call that asked for it.
+/// Creates the key with which a client queues for a lock or an election, unless it exists, and records the call that relies on that key.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Claim {
-    /// The candidate's key.
+    /// The key that represents the client in the queue of the lock or election.
     #[prost(bytes = "bytes", tag = "1")]
     pub key: Bytes,
     /// The lease of the key.
@@ -20,18 +21,18 @@ pub struct Claim {
     /// The value of the key. `None` keeps the value of an existing key.
     #[prost(bytes = "bytes", optional, tag = "3")]
     pub value: Option<Bytes>,
-    /// The id of the call, which no other call has.
+    /// The unique id of the call that makes the claim.
     #[prost(uint64, tag = "4")]
     pub id: u64,
-    /// The epoch that the member had applied. The claim has no effect in a later one.
+    /// The store's claim epoch when the member proposed the claim. The claim is ignored if a withdrawal has raised the epoch since.
     #[prost(uint64, tag = "5")]
     pub epoch: u64,
-    /// An earlier claim on the key whose call was granted the lock.
+    /// The id of an earlier claim on the key whose call already holds the lock. If the key has that claim, withdrawals no longer delete the key.
     #[prost(uint64, optional, tag = "6")]
     pub granted: Option<u64>,
 }
 
-/// Removes a claim, and its key if that has no other.
+/// Removes a claim from a lock's key, and deletes the key if no other claim remains.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Withdrawal {
     /// The key of the claim.
@@ -40,23 +41,23 @@ pub struct Withdrawal {
     /// The id of the claim.
     #[prost(uint64, tag = "2")]
     pub id: u64,
-    /// Raises the epoch to this number, so that a claim that is still in flight has no effect.
+    /// Raises the store's claim epoch to at least this number, so that a claim that is still in flight is ignored when it arrives.
     #[prost(uint64, tag = "3")]
     pub min_epoch: u64,
 }
 
-/// Some claims of a snapshot.
+/// One part of the lock claims in a snapshot.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct ClaimPart {
-    /// The epoch, which is the same in each part.
+    /// The store's claim epoch. It is repeated in every part.
     #[prost(uint64, tag = "1")]
     pub epoch: u64,
-    /// The claims.
+    /// The claims in this part.
     #[prost(message, repeated, tag = "2")]
     pub claims: Vec<KeyClaim>,
 }
 
-/// A claim in a snapshot.
+/// A lock claim as stored in a snapshot.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct KeyClaim {
     /// The key of the claim.

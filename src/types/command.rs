@@ -10,7 +10,7 @@
 //!  kind 2  deletes a key         kind 5  upgrades: the value is a format, u8
 //!  kind 3  a transaction: the value is an `etcdserverpb.TxnRequest`
 //!
-//!  The values of the commands of leases are numbers of 64 bits:
+//!  The values of lease commands are 64-bit numbers:
 //!  kind 6  grants: id, seconds   kind 8  renews: any number of ids
 //!  kind 7  revokes: id           kind 9  ticks: milliseconds
 //!
@@ -24,8 +24,7 @@
 //!  If 128 is added to the kind, the id of the command's user follows the value's length, u64.
 //! ```
 //!
-//! Kinds from 3 on are logged only once all members know them. An upgrade is the first command of its
-//! entry, and keeps its encoding in all later formats: a server finds there that it is too old.
+//! A leader logs kinds 3 and above only once all members support them. An upgrade is always the first command of its entry, and its encoding is the same in all formats, so that an older server can detect that it cannot apply the rest of the log.
 
 mod reader;
 
@@ -40,7 +39,7 @@ use super::{
 use crate::proto::etcdserverpb::{TxnRequest, TxnResponse};
 pub use reader::{Commands, RawCommand, RawCommands, check_commands, inspect_commands};
 
-/// The latest format whose upgrade has kind 5.
+/// The last format for which an upgrade is encoded as `UPGRADE`. Upgrades to later formats use `FINISH`.
 const LAST_UPGRADE_FORMAT: Format = Format(3);
 
 /// The maximum length of a key, in bytes. The minimum is one byte.
@@ -49,9 +48,9 @@ pub const MAX_KEY_BYTES: usize = 4 << 10;
 /// The maximum length of a value, in bytes. A value may be empty.
 pub const MAX_VALUE_BYTES: usize = 1 << 20;
 
-/// The maximum size of an encoded transaction, with any setting. No value is larger.
+/// The maximum size of an encoded transaction, whatever the settings. No command has a larger value field.
 pub const MAX_TXN_BYTES: usize = super::MAX_ENTRY_BYTES - (64 << 10);
-/// The most leases that one command renews.
+/// The maximum number of leases that one command renews.
 pub const MAX_RENEWALS: usize = 1 << 10;
 
 const SET: u8 = 1;
@@ -72,7 +71,7 @@ const QUOTA: u8 = 15;
 const HAS_USER: u8 = 128;
 const COMMAND_HEADER_BYTES: usize = 7;
 
-/// A change of the store.
+/// A replicated request to change the store. Log entries contain batches of commands.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Command {
     /// Sets the value of `key`.
@@ -89,7 +88,7 @@ pub enum Command {
     },
     /// Compares keys, and then reads and writes some at one revision.
     Txn(Box<TxnRequest>),
-    /// Forgets what was overwritten before this revision.
+    /// Discards the versions that were overwritten or deleted before this revision.
     Compact(Revision),
     /// Changes the format of the log and of snapshots.
     Upgrade(Format),
@@ -97,19 +96,19 @@ pub enum Command {
     Lease(LeaseCommand),
     /// Changes users or roles.
     Auth(Box<AuthChange>),
-    /// Adds a call to the queue of a lock or an election.
+    /// Adds a `Lock` or `Campaign` call to the queue of a lock or an election.
     Claim(Box<Claim>),
-    /// Removes a call from such a queue.
+    /// Removes a call from the queue of a lock or an election.
     Withdraw(Box<Withdrawal>),
     /// Sets or deletes the quota of a prefix.
     Quota(Quota),
-    /// Changes nothing. The commands of this forwarded batch follow it.
+    /// Marks the start of a batch that a follower has forwarded to the leader. It does not change the store.
     Batch(BatchId),
-    /// Applies a command if the user may. [`Command::by`] makes it.
+    /// Applies the inner command if the user has permission for it. Created by [`Command::by`].
     By(UserId, Box<Command>),
-    /// The same for [`Command::Set`], without an allocation.
+    /// Applies a [`Command::Set`] if the user has permission for it. Unlike [`Command::By`], it needs no allocation.
     SetBy {
-        /// The user.
+        /// The user who sent the request.
         user: UserId,
         /// 1 to [`MAX_KEY_BYTES`] bytes.
         key: Bytes,
@@ -118,26 +117,26 @@ pub enum Command {
     },
 }
 
-/// A checked transaction with its encoding, which a batch only needs to copy.
+/// A validated transaction together with its encoding, so that adding it to a batch only copies bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct EncodedTxn<'a> {
-    /// `None` without access control.
+    /// The user who sent the transaction, or `None` if access control is off.
     pub user: Option<UserId>,
-    /// The transaction.
+    /// The decoded transaction.
     pub request: &'a TxnRequest,
-    /// The same in protobuf's encoding.
+    /// The protobuf encoding of `request`.
     pub encoded: &'a [u8],
 }
 
 impl EncodedTxn<'_> {
-    /// Returns a copy as a command.
+    /// Copies the transaction into an owned [`Command`].
     #[must_use]
     pub fn to_command(self) -> Command {
         let command = Command::Txn(Box::new(self.request.clone()));
         if let Some(user) = self.user { command.by(user) } else { command }
     }
 
-    /// Returns its size in an entry's body.
+    /// Returns the size of the transaction in an entry's body, including the command header.
     #[must_use]
     pub fn len_bytes(self) -> usize {
         Header { kind: TXN, user: self.user, key_bytes: 0, value_bytes: self.encoded.len() }
@@ -145,12 +144,12 @@ impl EncodedTxn<'_> {
     }
 }
 
-/// The name of a batch that a follower has forwarded.
+/// Identifies a batch of commands that a follower has forwarded to the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BatchId {
-    /// The random number of the follower's process.
+    /// A random number that identifies the follower's process.
     pub origin: u64,
-    /// It rises with each batch of that process.
+    /// The sequence number of the batch. It increases with each batch that the process forwards.
     pub number: u64,
 }
 
@@ -165,21 +164,21 @@ impl BatchId {
 pub enum LeaseCommand {
     /// Creates a lease.
     Grant {
-        /// Its id.
+        /// The id of the new lease.
         id: i64,
         /// Its time to live, in seconds.
         ttl_s: u64,
     },
     /// Ends a lease, and deletes its keys.
     Revoke(i64),
-    /// Restarts the time to live of those leases that exist. At most [`MAX_RENEWALS`].
+    /// Restarts the time to live of up to [`MAX_RENEWALS`] leases. Unknown ids are ignored.
     Renew(Vec<i64>),
     /// States that at least this many milliseconds have passed since the last tick.
     Tick(u64),
 }
 
 impl LeaseCommand {
-    /// Returns the kind, and the numbers of the value.
+    /// Returns the command's kind byte and the 64-bit numbers that make up its value.
     fn encoding(&self) -> (u8, Vec<i64>) {
         match self {
             LeaseCommand::Grant { id, ttl_s } => (GRANT, vec![*id, ttl_s.cast_signed()]),
@@ -210,7 +209,7 @@ pub enum CommandError {
     /// The kind is unknown to this version.
     #[error("unknown command kind {0}")]
     Kind(u8),
-    /// A follower has sent an upgrade.
+    /// A follower has forwarded a format upgrade, which only the leader may propose.
     #[error("only the leader upgrades the format")]
     Upgrade,
     /// The transaction does not decode.
@@ -233,7 +232,7 @@ pub enum CommandError {
 }
 
 impl Command {
-    /// Returns the command as one of `user`.
+    /// Attaches `user` to the command, so that permissions are checked when it is applied. Replaces any earlier user.
     #[must_use]
     pub fn by(self, user: UserId) -> Command {
         match self {
@@ -255,7 +254,7 @@ impl Command {
         }
     }
 
-    /// Returns the command's transaction.
+    /// Returns the transaction if the command is one, with or without a user.
     #[must_use]
     pub fn txn(&self) -> Option<&TxnRequest> {
         match self {
@@ -302,6 +301,7 @@ impl EntryBuilder {
             Command::SetBy { user, .. } => (Some(*user), command),
             _ => (None, command),
         };
+
         let (number, format);
         let (kind, key, value) = match command {
             Command::Set { key, value } | Command::SetBy { key, value, .. } => {
@@ -338,6 +338,7 @@ impl EntryBuilder {
                 return numbers.into_iter().for_each(|number| self.body_mut().put_i64_le(number));
             }
         };
+
         self.begin_command(kind, user, key.len(), value.len());
         self.body_mut().put_slice(key);
         self.body_mut().put_slice(value);
@@ -373,13 +374,13 @@ impl EntryBuilder {
         }
     }
 
-    /// Appends `count` encoded commands. The caller has [checked](check_commands) them.
+    /// Appends `count` encoded commands. The caller must have [validated](check_commands) them.
     pub fn push_encoded(&mut self, commands: &[u8], count: u32) {
         self.body_mut().put_slice(commands);
         self.count_commands(count);
     }
 
-    /// Appends encoded commands as those of `user`. This server has encoded them.
+    /// Appends encoded commands, and attaches `user` to each. Panics on malformed input, so the commands must have been encoded by this server.
     pub fn push_encoded_by(&mut self, user: UserId, mut commands: &[u8]) {
         while !commands.is_empty() {
             let header = Header::read(commands).expect("the command is valid");
@@ -430,7 +431,7 @@ pub fn response_bytes(response: &TxnResponse) -> usize {
 /// Decodes all of `bytes` as the response to a transaction.
 ///
 /// # Errors
-/// When they are no such response.
+/// When the bytes are not a valid `TxnResponse`.
 pub fn decode_response(bytes: &mut Bytes) -> Result<Box<TxnResponse>, CommandError> {
     Message::decode(bytes).map_err(|_| CommandError::Txn)
 }
@@ -451,6 +452,7 @@ impl Header {
         if body.len() < COMMAND_HEADER_BYTES {
             return Err(CommandError::Short);
         }
+
         let first = body.get_u8();
         let kind = first & !HAS_USER;
         let key_bytes = body.get_u16_le() as usize;
@@ -458,6 +460,7 @@ impl Header {
         if !(SET..=QUOTA).contains(&kind) {
             return Err(CommandError::Kind(first));
         }
+
         let user = (first != kind).then(|| body.try_get_u64_le().map(UserId));
         let user = user.transpose().map_err(|_| CommandError::Short)?;
         if !within_limits(kind, key_bytes, value_bytes) {
@@ -466,26 +469,30 @@ impl Header {
         if body.len() < key_bytes + value_bytes {
             return Err(CommandError::Short);
         }
+
         Ok(Header { kind, user, key_bytes, value_bytes })
     }
 
+    /// Iterates over the headers of the commands in `body`, up to the first malformed one.
     fn all(mut body: &[u8]) -> impl Iterator<Item = Header> {
         std::iter::from_fn(move || {
             Header::read(body).ok().inspect(|header| body = &body[header.command_bytes()..])
         })
     }
 
+    /// Returns the size of the whole command: header, key and value.
     fn command_bytes(&self) -> usize {
         self.len_bytes() + self.key_bytes + self.value_bytes
     }
 
+    /// Returns the size of the header alone, including the optional user id.
     fn len_bytes(&self) -> usize {
         COMMAND_HEADER_BYTES + self.user.map_or(0, |user| size_of_val(&user))
     }
 }
 
 impl Entry {
-    /// Returns the commands of the body, in order. Returns none if the entry is of another kind.
+    /// Returns the commands of the body, in order. The iterator is empty for no-op and configuration entries.
     #[must_use]
     pub fn commands(&self) -> Commands {
         match self.kind() {
@@ -497,6 +504,7 @@ impl Entry {
     /// Returns the format to which the entry upgrades the store, if it does.
     #[must_use]
     pub fn upgrade(&self) -> Option<Format> {
+        // An upgrade is always the first command: its kind, key length 0 (u16), value length 1 (u32), and the format.
         match self.record()[HEADER_BYTES..] {
             [UPGRADE | FINISH, 0, 0, 1, 0, 0, 0, format, ..] => {
                 (self.kind() == EntryKind::Commands).then_some(Format(format))
@@ -506,6 +514,7 @@ impl Entry {
     }
 }
 
+/// Returns whether a command of `kind` may have a key and a value of these lengths.
 fn within_limits(kind: u8, key_bytes: usize, value_bytes: usize) -> bool {
     let has_key = (1..=MAX_KEY_BYTES).contains(&key_bytes);
     match kind {

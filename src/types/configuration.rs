@@ -4,9 +4,9 @@
 //! every decision needs a majority of `voters` and a majority of `outgoing`. Learners receive the
 //! log and do not vote.
 //!
-//! The leader refuses removed ids, and notifies their servers of the removal.
+//! The configuration also records the ids of removed members. The leader rejects a server with such an id, and notifies it of its removal.
 //!
-//! Only the last 256 removed ids are kept. An older one can join only as a learner.
+//! Only the last 256 removed ids are kept. A server with an older id can join again, but only as a learner.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,13 +23,13 @@ const MAX_LABEL_BYTES: usize = 255;
 /// The maximum number of removed ids that are kept. A server whose id was dropped from the list may
 /// join again as a learner, which is safe.
 const MAX_REMOVED: usize = 256;
-/// The maximum size of a roster. The header of a snapshot must hold it.
+/// The maximum size of the encoded member list, which must fit in the header of a snapshot.
 const MAX_ROSTER_BYTES: usize = 1 << 20;
 
 /// The name and addresses of one member.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Member {
-    /// The human-readable name. A member may share it with the dead one that it replaces.
+    /// The human-readable name. A replacement may have the same name as the dead member that it replaces.
     pub name: String,
     /// `host:port` for peers. A DNS name is resolved at each dial.
     pub peer_addr: String,
@@ -38,7 +38,7 @@ pub struct Member {
 }
 
 impl Member {
-    /// Returns whether a configuration can hold the name and the addresses.
+    /// Returns whether the name and the addresses have lengths that a configuration can encode.
     #[must_use]
     pub fn is_within_limits(&self) -> bool {
         let labels = [&self.name, &self.peer_addr, &self.rpc_addr];
@@ -57,17 +57,16 @@ pub struct Configuration {
     pub learners: BTreeSet<NodeId>,
     /// The members by id: exactly the ids of the three sets.
     pub members: BTreeMap<NodeId, Member>,
-    /// The ids removed last, oldest first. In a joint configuration, `outgoing` may still contain
-    /// them.
+    /// The ids of the most recently removed members, oldest first. In a joint configuration, `outgoing` may still contain them.
     pub removed: Vec<NodeId>,
-    /// The member ids, URLs and reservations of etcd's API. Raft does not read them.
+    /// The member list of etcd's API: member ids, URLs, and members that were added but have not started. Raft does not use it.
     pub roster: Roster,
 }
 
 /// The reason why bytes are not a configuration.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum ConfigurationError {
-    /// The bytes are too few or too many.
+    /// The input is truncated or has trailing bytes.
     #[error("a configuration has the wrong length")]
     Length,
     /// There are too many members or removed ids.
@@ -76,7 +75,7 @@ pub enum ConfigurationError {
     /// A name or address is not UTF-8.
     #[error("a member's name or address is not UTF-8")]
     Text,
-    /// The roster does not decode.
+    /// The member list does not decode.
     #[error("a configuration's roster is malformed")]
     Roster,
     /// The role is unknown to this version, or missing.
@@ -89,19 +88,19 @@ const OUTGOING: u8 = 2;
 const LEARNER: u8 = 4;
 
 impl Configuration {
-    /// Returns the addresses for peers of all members and reservations.
+    /// Returns the peer addresses of all members, including those that `MemberAdd` has reserved but that have not started.
     pub fn addrs(&self) -> impl Iterator<Item = String> {
         let members = self.members.values().map(|member| member.peer_addr.clone());
         members.chain(self.roster.seats.iter().flat_map(Seat::addrs))
     }
 
-    /// Returns whether a member has this address for peers.
+    /// Returns whether any member has the peer address `addr`. The result is also true for an address in a member's peer URLs.
     #[must_use]
     pub fn has_member_at(&self, addr: &str) -> bool {
         self.members.keys().any(|id| !self.has_elsewhere(*id, addr))
     }
 
-    /// Returns whether `id` is a member, and has only other addresses than `addr`.
+    /// Returns whether `id` is a member, and `addr` is none of its peer addresses.
     #[must_use]
     pub fn has_elsewhere(&self, id: NodeId, addr: &str) -> bool {
         self.members.get(&id).is_some_and(|member| member.peer_addr != addr)
@@ -138,7 +137,7 @@ impl Configuration {
         self.learners.insert(id);
     }
 
-    /// Removes a member for good.
+    /// Removes a member permanently, and records both its node id and its etcd member id as removed.
     pub fn remove(&mut self, id: NodeId) {
         self.voters.remove(&id);
         self.learners.remove(&id);
@@ -148,7 +147,7 @@ impl Configuration {
         }
     }
 
-    /// Removes the seat with this member id, if there is one. The id is not used again.
+    /// Removes the member list entry with this etcd member id, if there is one, and records the id as removed so that it is not reused.
     pub fn retire(&mut self, id: u64) {
         self.roster.seats.retain(|seat| seat.id != id);
         self.removed.retain(|removed| removed.0 != id);
@@ -156,14 +155,14 @@ impl Configuration {
         self.removed.drain(..self.removed.len().saturating_sub(MAX_REMOVED));
     }
 
-    /// Returns the member with this id in etcd's API.
+    /// Returns the node id of the voter or learner that has this member id in etcd's API.
     #[must_use]
     pub fn node_of(&self, id: u64) -> Option<NodeId> {
         let mut nodes = self.voters.iter().chain(&self.learners).copied();
         nodes.find(|node| self.roster.member_id(*node) == id)
     }
 
-    /// Returns whether a tool's change has taken effect.
+    /// Returns whether a change requested through etcd's member API has taken effect in this configuration.
     #[must_use]
     pub fn has_done(&self, change: &MemberChange) -> bool {
         let seat = self.roster.seats.iter().find(|seat| seat.id == change.id);
@@ -191,13 +190,17 @@ impl Configuration {
         builder
     }
 
-    /// Appends the encoding: a count, then the id, the roles and three strings of each member; a
-    /// count, then the removed ids; unless it is empty, a length and the roster.
+    /// Appends the encoded configuration to `out`:
+    ///
+    /// 1. the number of members, then each member's id, role bits, name, peer address and client address
+    /// 2. the number of removed ids, then those ids
+    /// 3. the length-prefixed member list, unless it is empty
     pub fn encode(&self, out: &mut BytesMut) {
         assert!(
             self.members.len() <= MAX_MEMBERS,
             "a configuration has at most {MAX_MEMBERS} members"
         );
+
         out.put_u16_le(self.members.len() as u16);
         for (id, member) in &self.members {
             let sets =
@@ -205,6 +208,7 @@ impl Configuration {
             let role =
                 sets.iter().filter(|(_, set)| set.contains(id)).fold(0, |all, (bit, _)| all | bit);
             assert!(role != 0, "member {id} has no role");
+
             out.put_u64_le(id.0);
             out.put_u8(role);
             for label in [&member.name, &member.peer_addr, &member.rpc_addr] {
@@ -213,9 +217,11 @@ impl Configuration {
                 out.put_slice(label.as_bytes());
             }
         }
+
         assert!(self.removed.len() <= MAX_REMOVED, "too many removed ids");
         out.put_u16_le(self.removed.len() as u16);
         self.removed.iter().for_each(|id| out.put_u64_le(id.0));
+
         if !self.roster.is_empty() {
             self.roster.encode_length_delimited(out).expect("the buffer grows");
         }
@@ -227,6 +233,7 @@ impl Configuration {
     /// When the bytes are not exactly one configuration.
     pub fn decode(mut bytes: Bytes) -> Result<Configuration, ConfigurationError> {
         let mut configuration = Configuration::default();
+
         let count = bytes.try_get_u16_le().map_err(|_| ConfigurationError::Length)?;
         if count as usize > MAX_MEMBERS {
             return Err(ConfigurationError::Limit);
@@ -247,11 +254,13 @@ impl Configuration {
                     set.insert(id);
                 }
             }
+
             let name = read_label(&mut bytes)?;
             let peer_addr = read_label(&mut bytes)?;
             let rpc_addr = read_label(&mut bytes)?;
             configuration.members.insert(id, Member { name, peer_addr, rpc_addr });
         }
+
         let count = bytes.try_get_u16_le().map_err(|_| ConfigurationError::Length)?;
         if count as usize > MAX_REMOVED {
             return Err(ConfigurationError::Limit);
@@ -260,6 +269,7 @@ impl Configuration {
             let id = bytes.try_get_u64_le().map_err(|_| ConfigurationError::Length)?;
             configuration.removed.push(NodeId(id));
         }
+
         if bytes.len() > MAX_ROSTER_BYTES {
             return Err(ConfigurationError::Limit);
         } else if bytes.has_remaining() {
@@ -267,6 +277,7 @@ impl Configuration {
                 Roster::decode_length_delimited(&mut bytes).ok().filter(|it| !it.is_empty());
             configuration.roster = roster.ok_or(ConfigurationError::Roster)?;
         }
+
         if bytes.has_remaining() { Err(ConfigurationError::Length) } else { Ok(configuration) }
     }
 }

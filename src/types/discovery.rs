@@ -1,7 +1,6 @@
 //! Defines the messages with which servers find each other's clusters, and bootstrap new ones.
 //!
-//! A server sends a [`StateRequest`] with its own state, and gets a [`StateReply`] with that of the receiver. Both
-//! travel as push-pulls, which need no common cluster. `discovery/wire.rs` has their encoding.
+//! A server sends a [`StateRequest`] with its own state, and gets a [`StateReply`] with the state of the receiver. Both travel over gossip's push-pull connections, which work even between servers that share no cluster. `discovery/wire.rs` has their encoding.
 
 mod wire;
 
@@ -21,7 +20,7 @@ pub struct StateRequest {
     pub from: ServerInfo,
     /// The sender has no cluster, and the receiver is one of its seeds.
     pub asks_seed: bool,
-    /// The address that a displaced sender has in its own log.
+    /// The sender's address according to its own log, if it now runs at a different, unconfirmed address.
     pub former_addr: Option<String>,
 }
 
@@ -30,131 +29,131 @@ pub struct StateRequest {
 pub struct StateReply {
     /// The sender.
     pub from: ServerInfo,
-    /// The sender takes part in the ballots of the requester.
+    /// The sender takes part in the requester's Paxos ballots to bootstrap a cluster.
     pub consents: bool,
     /// The sender's cluster has another server with the name of the requester.
     pub has_namesake: bool,
-    /// The sender's cluster was forced from this log of the requester's cluster.
+    /// If the sender's cluster replaced the requester's by a forced recovery: the log that the recovery started from.
     pub forced_from: Option<Predecessor>,
-    /// The requester's member id in etcd, if the sender's cluster has a leader and reserves that seat.
+    /// The requester's etcd member id, if the sender's cluster has a leader and has reserved a member entry with that id.
     pub reserved_id: Option<u64>,
-    /// The sender's cluster has removed the displaced requester.
+    /// The requester runs at an unconfirmed address, and the sender's cluster has removed it.
     pub has_removed_requester: bool,
 }
 
-/// A server, as it describes itself.
+/// The identity, addresses and state that a server reports about itself during discovery.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServerInfo {
-    /// Its id.
+    /// The server's node id.
     pub id: NodeId,
-    /// Its name.
+    /// The server's human-readable name.
     pub name: String,
-    /// Its `host:port` for peers.
+    /// The server's `host:port` for peers.
     pub peer_addr: String,
-    /// Its `host:port` for clients.
+    /// The server's `host:port` for clients.
     pub rpc_addr: String,
-    /// Its setting `cluster-name`, or empty.
+    /// The server's setting `cluster-name`, or empty if it is not set.
     pub cluster_name: String,
-    /// Its place in the life cycle.
+    /// Whether the server has a cluster or is still searching for one.
     pub state: ServerState,
 }
 
-/// The place of a server in the life cycle.
+/// The stage of a server's life cycle: still without a cluster, or a member of one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ServerState {
-    /// It is empty or restored, and has no cluster.
+    /// The server is empty or was restored from a backup, and has no cluster yet.
     Searching(SearchState),
-    /// It replaces the member of etcd with this id, which has missed the freeze of a migration.
+    /// During a migration from etcd, the server replaces the etcd member with this id. That member missed the write freeze, so its data is not the frozen state that the others migrate.
     Unfrozen(u64),
-    /// It has a cluster.
+    /// The server belongs to a cluster.
     Member(MemberState),
 }
 
 /// The state of a server without a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SearchState {
-    /// Its data. An empty server has none.
+    /// The data that the server has restored from a backup, or `None` if the server is empty.
     pub copy: Option<RestoredCopy>,
-    /// Its state in the ballots. A server that takes no part in them has none.
+    /// The server's Paxos acceptor state, or `None` if it takes no part in bootstrap ballots.
     pub acceptor: Option<Acceptor>,
-    /// Enough servers answer it for a ballot.
+    /// The server reaches enough other servers to start a bootstrap ballot.
     pub is_candidate: bool,
-    /// All its seeds answer it.
+    /// All of the server's seeds respond to it.
     pub hears_all_seeds: bool,
-    /// The clusters of which those seeds have data.
+    /// The clusters whose data still exists on the server's seeds.
     pub surviving: BTreeSet<ClusterId>,
-    /// The addresses of its seeds.
+    /// The addresses of the server's seeds.
     pub seeds: Vec<String>,
-    /// It will not vote, so it counts for no ballot.
+    /// The server has the setting `non-voter`, so it does not count towards the quorum of a ballot.
     pub is_non_voter: bool,
-    /// It has `bootstrap`, and may use it.
+    /// The server has the setting `bootstrap`, and nothing bars it from creating a cluster without a ballot.
     pub bootstraps_alone: bool,
 }
 
-/// The data of a restored server.
+/// Describes the data of a server that was restored from a backup and has no cluster yet.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RestoredCopy {
     /// The hash of the backup, never 0.
     pub origin: u64,
-    /// The state of the store, once that is hashed.
+    /// The hash, compacted revision and format of the restored store. `None` until the hash has been computed.
     pub state: Option<CopyState>,
-    /// The names of the members that it was restored for, if it has a list.
+    /// The names of the initial members that were specified for the restore. Empty if none were.
     pub list: Vec<String>,
-    /// The member id of the frozen etcd whose data it is.
+    /// In a migration from etcd, the id of the frozen etcd member that the data comes from.
     pub etcd_id: Option<u64>,
-    /// The server's seat, if its listed URLs differ from those of its settings.
+    /// The server's entry for the member list, if its peer URLs in that list differ from those in its settings.
     pub seat: Option<Box<Seat>>,
 }
 
 /// The state of a server with a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberState {
-    /// Its cluster.
+    /// The cluster that the server belongs to.
     pub cluster: ClusterId,
-    /// The hash of the backup that the cluster has begun with, or 0.
+    /// The hash of the backup that the cluster was restored from, or 0.
     pub origin: u64,
-    /// It knows a leader.
+    /// The server currently has a known leader.
     pub has_leader: bool,
-    /// It has no entry, snapshot or vote.
+    /// The server has no log entry, snapshot or vote yet.
     pub is_blank: bool,
-    /// All its seeds answer it, and none has data of the cluster.
+    /// All of the server's seeds respond, and none of them has data of this cluster.
     pub seeds_lack_data: bool,
-    /// The clusters from which the cluster was forced. Once its own force is decided, the cluster itself is one.
+    /// The clusters that this cluster has replaced by forced recoveries. Once the server has decided to force a new cluster, its current cluster is listed too.
     pub replaces: Vec<ClusterId>,
-    /// The log from which it is about to force a new cluster.
+    /// The server's own log, if the server is about to force a new cluster from it.
     pub forcing: Option<Predecessor>,
-    /// The members and reservations of the cluster.
+    /// The members of the cluster, including those that were added but have not started.
     pub members: Vec<ListedMember>,
-    /// The end of its log, unless it has a leader.
+    /// The last entry of the server's log. Only sent while the server has no leader.
     pub log_end: Option<LogEnd>,
 }
 
-/// The last entry of a log. The greater one belongs to the newer log (Raft §5.4.1).
+/// The term and index of a log's last entry. The greater value belongs to the more up-to-date log (Raft §5.4.1).
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Message, serde::Deserialize, serde::Serialize,
 )]
 pub struct LogEnd {
-    /// Its term.
+    /// The term of the last entry.
     #[prost(uint64, tag = "1")]
     pub term: u64,
-    /// Its index.
+    /// The index of the last entry.
     #[prost(uint64, tag = "2")]
     pub index: u64,
 }
 
-/// A member or a reservation, as servers outside its cluster see it.
+/// A member of a cluster, or an entry reserved for a future member, as reported to servers outside that cluster.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct ListedMember {
-    /// Its name, which a reservation may lack.
+    /// The member's name. It may be empty for a reserved entry.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// Each of its `host:port` for peers.
+    /// All peer addresses of the member, as `host:port`.
     #[prost(string, repeated, tag = "2")]
     pub addrs: Vec<String>,
-    /// It counts for the quorum.
+    /// The member votes, and so counts towards the quorum.
     #[prost(bool, tag = "3")]
     pub is_voter: bool,
-    /// No server has taken it yet.
+    /// The entry is reserved for a server that has not joined yet.
     #[prost(bool, tag = "4")]
     pub is_reservation: bool,
 }
@@ -179,7 +178,7 @@ impl From<ServerInfo> for StateReply {
 }
 
 impl ServerInfo {
-    /// Describes an empty server that takes no part in ballots.
+    /// Describes an empty server that takes no part in bootstrap ballots.
     #[must_use]
     pub fn new(id: NodeId, Member { name, peer_addr, rpc_addr }: Member) -> ServerInfo {
         let state = ServerState::Searching(SearchState::default());
@@ -213,7 +212,7 @@ impl ServerInfo {
         Some(search)
     }
 
-    /// Returns whether the server's `cluster-name` allows a cluster with a server that has this one.
+    /// Returns whether this server may share a cluster with a server whose setting `cluster-name` has the given value. An empty name matches any other.
     #[must_use]
     pub fn matches(&self, cluster_name: &str) -> bool {
         self.cluster_name.is_empty() || cluster_name.is_empty() || self.cluster_name == cluster_name
@@ -225,13 +224,13 @@ impl ServerInfo {
         self.as_member().map(|member| member.cluster)
     }
 
-    /// Returns whether the server has a cluster, and knows its leader.
+    /// Returns whether the server has a cluster with a known leader.
     #[must_use]
     pub fn has_leader(&self) -> bool {
         self.as_member().is_some_and(|member| member.has_leader)
     }
 
-    /// Returns whether the server searches, and all its seeds answer it.
+    /// Returns whether the server is searching for a cluster, and all of its seeds respond to it.
     #[must_use]
     pub fn hears_all_seeds(&self) -> bool {
         self.as_searching().is_some_and(|search| search.hears_all_seeds)
@@ -249,7 +248,7 @@ impl ServerInfo {
         self.as_searching()?.copy.as_ref()
     }
 
-    /// Returns the state of that data, once it is hashed.
+    /// Returns the hash, compacted revision and format of the server's restored data, once the hash has been computed.
     #[must_use]
     pub fn copy_state(&self) -> Option<CopyState> {
         self.copy()?.state
@@ -279,19 +278,19 @@ impl ServerInfo {
         }
     }
 
-    /// Returns the server's state in the ballots, if it takes part in them.
+    /// Returns the server's Paxos acceptor state, if it takes part in bootstrap ballots.
     #[must_use]
     pub fn acceptor(&self) -> Option<&Acceptor> {
         self.as_searching()?.acceptor.as_ref()
     }
 
-    /// Returns the first entry that the server has accepted last.
+    /// Returns the proposal for the cluster's first log entry that the server has most recently accepted in a bootstrap ballot.
     #[must_use]
     pub fn entry(&self) -> Option<&FirstEntry> {
         self.acceptor()?.entry.as_ref()
     }
 
-    /// Returns whether the server has more of `cluster` than the id, or is about to.
+    /// Returns whether the server has data of `cluster`, or is about to get some because it has a leader or has accepted the cluster's first entry. Storing only the cluster's id does not count.
     #[must_use]
     pub fn has_data_of(&self, cluster: ClusterId) -> bool {
         self.cluster_of_data() == Some(cluster)
@@ -327,7 +326,7 @@ impl MemberState {
 }
 
 impl ListedMember {
-    /// Returns the members and reservations of a configuration.
+    /// Lists the members of a configuration, followed by the entries that are reserved for future members.
     fn all(Configuration { members, voters, roster, .. }: &Configuration) -> Vec<ListedMember> {
         let listing = |name: &String, addr: Option<&String>, seat: Option<&Seat>| {
             let addrs =

@@ -26,7 +26,7 @@ pub const HEADER_BYTES: usize = 32;
 /// The maximum size of a record from a peer or a disk, including its header.
 pub const MAX_ENTRY_BYTES: usize = 8 << 20;
 
-/// The maximum overhead of an entry in the log on disk: each write has a header.
+/// The maximum overhead of an entry in the log on disk. Each write has one block header, and may contain just one entry.
 pub const LOG_HEADER_BYTES: usize = 40;
 
 /// The content of an entry's body.
@@ -102,12 +102,12 @@ impl EntryBuilder {
         EntryBuilder { kind, count: 0, record }
     }
 
-    /// Returns the buffer to append the body to. Its present content must not change.
+    /// Returns the buffer to append the body to. Callers must not change the bytes that it already contains.
     pub(super) fn body_mut(&mut self) -> &mut BytesMut {
         &mut self.record
     }
 
-    /// Adds `more` to the number of commands in the body.
+    /// Adds `more` to the command count that will be stored in the header.
     pub(super) fn count_commands(&mut self, more: u32) {
         self.count += more;
     }
@@ -135,11 +135,13 @@ impl EntryBuilder {
     pub fn seal(mut self, index: Index, term: Term) -> Entry {
         let len = self.record.len();
         assert!(len <= MAX_ENTRY_BYTES, "an entry of {len} bytes is over the limit");
+
         self.record[4..8].copy_from_slice(&(len as u32).to_le_bytes());
         self.record[8..16].copy_from_slice(&index.0.to_le_bytes());
         self.record[16..24].copy_from_slice(&term.0.to_le_bytes());
         self.record[24..28].copy_from_slice(&self.count.to_le_bytes());
         self.record[28] = self.kind as u8;
+
         let crc = crc32fast::hash(&self.record[4..]);
         self.record[0..4].copy_from_slice(&crc.to_le_bytes());
         Entry { record: self.record.freeze() }
@@ -179,11 +181,13 @@ impl Entry {
         if bytes.len() < len {
             return Err(EntryError::Short { have: bytes.len(), need: len });
         }
+
         let found = u32_at(bytes, 0);
         let computed = crc32fast::hash(&bytes[4..len]);
         if found != computed {
             return Err(EntryError::Checksum { found, computed });
         }
+
         EntryKind::from_byte(bytes[28]).ok_or(EntryError::Kind(bytes[28]))?;
         Ok(Entry { record: bytes.split_to(len) })
     }
@@ -225,8 +229,7 @@ impl Entry {
         &self.record
     }
 
-    /// Adds the record to a checksum. Beyond a few KiB this is faster than reading the record, because it derives
-    /// the result from the record's own checksum.
+    /// Feeds the whole record into `checksum`. The result is derived from the record's own CRC, which is faster than hashing the bytes again for records above a few KiB.
     pub fn extend_checksum(&self, checksum: &mut crc32fast::Hasher) {
         let covered_bytes = self.record.len() as u64 - 4;
         checksum.update(&self.record[..4]);

@@ -1,40 +1,39 @@
-//! Defines the durable state with which servers agree on a new cluster.
-//! `replica/membership/founding.rs` explains its use.
+//! Defines the durable state of the single-decree Paxos with which servers agree on the id and the first log entry of a new cluster. `replica/membership/founding.rs` explains the protocol.
 
 use bytes::Bytes;
 use prost::Message;
 
 use super::Configuration;
 
-/// One attempt to choose a first entry. The default precedes all attempts.
+/// A Paxos ballot number: one attempt to choose a new cluster's first log entry. The default value is lower than all real ballots.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Message)]
 pub struct Ballot {
-    /// The number of the attempt, from 1 on.
+    /// The number of the attempt, starting at 1.
     #[prost(uint32, tag = "1")]
     pub round: u32,
-    /// The candidate.
+    /// The node id of the proposer. It breaks ties between equal rounds.
     #[prost(fixed64, tag = "2")]
     pub node: u64,
 }
 
-/// A proposed cluster. Field numbers are a format on disk.
+/// The value that Paxos chooses: the id and the first log entry of a new cluster. The field numbers are part of the on-disk format.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct FirstEntry {
-    /// The cluster's id. No other first entry has the same.
+    /// The id of the proposed cluster. Every proposal has a different one.
     #[prost(fixed64, tag = "1")]
     pub cluster: u64,
-    /// Its encoded [`Configuration`].
+    /// The cluster's initial [`Configuration`], encoded.
     #[prost(bytes = "bytes", tag = "2")]
     pub configuration: Bytes,
-    /// The hash of the backup that its data comes from, or 0 if it begins empty.
+    /// The hash of the backup that the cluster's data comes from, or 0 if the cluster starts empty.
     #[prost(fixed64, tag = "3")]
     pub origin: u64,
-    /// The state of the restored copy that it begins with.
+    /// Identifies the restored store that the cluster starts with. `None` if it starts empty.
     #[prost(message, optional, tag = "4")]
     pub state: Option<CopyState>,
 }
 
-/// The state of a restored store. Copies of one backup differ if they keep different amounts of history.
+/// Identifies the content of a restored store. Two restores of the same backup differ if they keep different amounts of history.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct CopyState {
     /// The hash of the revision, keys, history, leases and users.
@@ -48,25 +47,25 @@ pub struct CopyState {
     pub format: u32,
 }
 
-/// The durable state of a server in the ballots. Field numbers are a format on disk.
+/// The durable state of a Paxos acceptor while a cluster is bootstrapped. The field numbers are part of the on-disk format.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Acceptor {
-    /// The server accepts nothing in an earlier ballot.
+    /// The highest ballot for which the server has made a Paxos promise. It rejects proposals in lower ballots.
     #[prost(message, required, tag = "1")]
     pub promised: Ballot,
-    /// The last ballot in which it has accepted an entry.
+    /// The last ballot in which the server has accepted a proposal.
     #[prost(message, required, tag = "2")]
     pub accepted: Ballot,
-    /// That entry.
+    /// The proposal that the server accepted in the ballot `accepted`.
     #[prost(message, optional, tag = "3")]
     pub entry: Option<FirstEntry>,
 }
 
 impl FirstEntry {
-    /// Returns the configuration.
+    /// Decodes the proposed configuration.
     ///
     /// # Panics
-    /// When the entry is part of no [valid](Acceptor::is_valid) state.
+    /// When the configuration is malformed, which [`Acceptor::is_valid`] rules out.
     #[must_use]
     pub fn configuration(&self) -> Configuration {
         Configuration::decode(self.configuration.clone()).expect("it was checked")
@@ -86,7 +85,7 @@ impl Acceptor {
         Acceptor::decode(bytes).ok().filter(Acceptor::is_valid)
     }
 
-    /// Returns whether a correct server can have this state.
+    /// Returns whether the state is consistent, so that a correct server could have produced it.
     #[must_use]
     pub fn is_valid(&self) -> bool {
         let is_sound = |entry: &FirstEntry| {

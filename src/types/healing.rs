@@ -1,16 +1,14 @@
-//! Defines the messages with which members compare their stores, and with which a server with
-//! damaged data asks to copy it from the others. `replica/apply/comparison.rs` and `replica/membership/healing.rs`
-//! explain their use.
+//! Defines the messages with which members compare hashes of their stores, and with which a server with corrupt data asks to rebuild it from the cluster. `replica/apply/comparison.rs` and `replica/membership/healing.rs` explain the protocols.
 
 use bytes::Bytes;
 use prost::{Enumeration, Message};
 
 use super::Member;
 
-/// Tells a [`HealRequest`] from the gossip that shares its connections.
+/// The prefix that distinguishes a [`HealRequest`] from gossip messages on the same connections.
 const REQUEST_PREFIX: &[u8] = b"mokv-heal";
 
-/// The request of a server with damaged data to return as a new member.
+/// A request from a server with corrupt data to rejoin its cluster as a new, empty member.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct HealRequest {
     /// The node id with which the server will return.
@@ -25,22 +23,22 @@ pub struct HealRequest {
     /// The server's `host:port` for clients.
     #[prost(string, tag = "4")]
     pub rpc_addr: String,
-    /// The latest format that the server knows.
+    /// The latest store format that the server supports.
     #[prost(uint32, tag = "5")]
     pub format: u32,
-    /// The free space beside the damaged files.
+    /// The free space on the disk that holds the corrupt files.
     #[prost(uint64, tag = "6")]
     pub free_bytes: u64,
-    /// The cluster of the damaged files, if they still name it. 0 if the server never joined one.
+    /// The cluster id in the corrupt data directory, if it is still readable. 0 if the server never joined a cluster.
     #[prost(fixed64, optional, tag = "7")]
     pub cluster: Option<u64>,
-    /// The node id of the damaged files, if they still name it.
+    /// The node id in the corrupt data directory, if it is still readable.
     #[prost(fixed64, optional, tag = "8")]
     pub old_node: Option<u64>,
-    /// Those files list the server at `peer_addr`, so they were not copied there.
+    /// The configuration in the corrupt directory lists the server at `peer_addr`, so the directory is not a copy from another address.
     #[prost(bool, tag = "9")]
     pub is_in_place: bool,
-    /// Those files list the server at another address. Both fields are false if the files do not tell.
+    /// The configuration in the corrupt directory lists the server at another address. This and `is_in_place` are both false if the listed address is unknown.
     #[prost(bool, tag = "10")]
     pub is_elsewhere: bool,
 }
@@ -48,16 +46,16 @@ pub struct HealRequest {
 /// The reply of a member to a [`HealRequest`].
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct HealReply {
-    /// The decision.
+    /// Whether the server may rejoin.
     #[prost(enumeration = "HealAnswer", tag = "1")]
     pub answer: i32,
-    /// The reason for any answer but [`HealAnswer::Granted`], for the log.
+    /// A log message that explains any decision other than [`HealAnswer::Granted`].
     #[prost(string, tag = "2")]
     pub reason: String,
     /// The member's cluster.
     #[prost(fixed64, tag = "3")]
     pub cluster: u64,
-    /// `host:port` of the members, one of which may lead.
+    /// The members' `host:port`, so that the requester can find the leader among them.
     #[prost(string, repeated, tag = "4")]
     pub members: Vec<String>,
 }
@@ -68,11 +66,11 @@ pub struct HealReply {
 pub enum HealAnswer {
     /// The member cannot confirm a healthy majority.
     Unconfirmed = 0,
-    /// The leader works on the request.
+    /// The leader is still processing the request.
     Pending = 1,
     /// A majority has stored the admission of the new node id.
     Granted = 2,
-    /// A repeated request would fail, too.
+    /// The request is rejected, and a retry would fail too.
     Refused = 3,
 }
 
@@ -85,21 +83,21 @@ pub struct StoreHash {
     /// The hash. `None` if the member could not read its store at that index.
     #[prost(fixed64, optional, tag = "2")]
     pub hash: Option<u64>,
-    /// The member has found a version with a wrong checksum.
+    /// The member has found a key version with a wrong checksum in its own store.
     #[prost(bool, tag = "3")]
     pub is_damaged: bool,
 }
 
-/// The leader's result of a comparison of hashes.
+/// The outcome of a comparison of the members' store hashes, which the leader sends to all members.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct HashVerdict {
-    /// The index of the hashes.
+    /// The log index at which the stores were hashed.
     #[prost(uint64, tag = "1")]
     pub index: u64,
     /// The hash of a majority of the voters, if there is one.
     #[prost(fixed64, optional, tag = "2")]
     pub agreed: Option<u64>,
-    /// The alarm that is raised from now on.
+    /// The state of the `CORRUPT` alarm after this comparison.
     #[prost(enumeration = "Corruption", tag = "3")]
     pub alarm: i32,
 }
@@ -110,9 +108,9 @@ pub struct HashVerdict {
 pub enum Corruption {
     /// No alarm is raised.
     None = 0,
-    /// A member has found damage in its own store, and the others are no majority.
+    /// A member has found corruption in its own store, and the remaining members are not a majority.
     Damaged = 1,
-    /// Stores without known damage differ, and no hash has a majority.
+    /// The stores have different hashes although no corruption was found in them, and no hash has a majority.
     Disputed = 2,
 }
 

@@ -22,7 +22,7 @@ pub struct Index(pub u64);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Revision(pub u64);
 
-/// The features that all members of a cluster know. It only increases.
+/// The version of the rules by which log entries are applied to the store. All members of a cluster must support it, and it only increases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Format(pub u8);
 
@@ -30,34 +30,33 @@ impl Format {
     /// The format of release 0.1: single keys, without history. Every command has a revision, even
     /// if it changes nothing.
     pub const FIRST: Format = Format(0);
-    /// Keys have versions. There are transactions and compaction.
+    /// Adds key versions, transactions and compaction.
     pub const VERSIONED: Format = Format(1);
-    /// Apply limits the work of a transaction. A range may begin at a key of any length.
+    /// Limits the work that applying a transaction may take. A range may also start at a key of any length.
     pub const METERED: Format = Format(2);
-    /// There are leases.
+    /// Adds leases.
     pub const LEASED: Format = Format(2);
-    /// There are users and roles, and a command may name its user.
+    /// Adds users and roles. A command may name the user who sent it.
     pub const GUARDED: Format = Format(2);
-    /// Calls for a lock log claims on its key.
+    /// Adds lock claims: `Lock` and `Campaign` calls record in the log which key they rely on.
     pub const CLAIMED: Format = Format(3);
     /// A transaction may exceed etcd's default limits.
     pub const LARGE: Format = Format(3);
-    /// Apply limits the bytes that a transaction compares to sort by value.
+    /// Limits the number of bytes that a transaction may compare to sort results by value.
     pub const SORTS_METERED: Format = Format(4);
-    /// Prefixes have quotas, and leases have owners. Snapshots have those, and a summary of the compacted deletes.
+    /// Adds prefix quotas and lease owners. Snapshots contain both, and also a summary of the compacted deletes.
     pub const SHARED: Format = Format(5);
-    /// An inner transaction may delete a key that an earlier one has put.
+    /// Allows a nested transaction to delete a key that an earlier nested transaction has put.
     pub const PUT_THEN_DELETE: Format = Format(5);
     /// The oldest format in which a member serves clients. Earlier ones are only replayed from stored data.
     pub const SERVED: Format = Format(3);
-    /// The format to which a leader raises a cluster at once. The previous release knows it, so a rollback stays
-    /// possible. A later format waits until the upgrade is finished.
+    /// The format to which a leader upgrades the cluster automatically. The previous release supports it, so a rollback stays possible. Later formats are only used once the operator finalizes the upgrade.
     pub const AUTOMATIC: Format = Format(5);
-    /// The latest format that this release knows. It has no feature of its own yet.
+    /// The latest format that this release supports. It adds no feature yet.
     pub const LATEST: Format = Format(6);
 }
 
-/// The highest revision after a bump. Revisions have 48 bits, and half of them are left for writes.
+/// The highest revision at which a cluster may continue after a restore or a forced recovery. Revisions have 48 bits, and the upper half of that range is reserved for later writes.
 pub const MAX_BUMPED_REVISION: u64 = 1 << 47;
 
 impl Revision {

@@ -1,8 +1,6 @@
 //! Defines the shared types: ids, Raft's counters, and the encoding of log entries.
 //!
-//! A type is defined here if two modules need it that may not import each other. For example,
-//! `raft` orders the [`Entry`]s that `storage` writes, and `storage` keeps the [`HardState`] and
-//! [`SnapshotMeta`] that `raft` reads after a restart.
+//! A type is defined here if it is needed by two modules that must not import each other. For example, `raft` orders the [`Entry`]s that `storage` writes, and `storage` keeps the [`HardState`] and [`SnapshotMeta`] that `raft` reads after a restart.
 
 mod auth;
 mod bump;
@@ -53,8 +51,7 @@ pub use succession::{ForeignDial, Successor};
 pub use supplement::{DeletePart, DeletedRange, Owner, OwnerPart, Quota, QuotaPart, Supplement};
 pub use timing::{ELECTION_TIMEOUT_MS, HEARTBEAT_INTERVAL_MS, HUNG_DISK_MS, Timing};
 
-/// A quota charges each key this much beside its own bytes and its value, for its memory in the indexes. The number is
-/// a part of the store's format.
+/// The number of bytes that each key counts towards a quota in addition to its key and value, to cover its memory in the indexes. Changing it requires a new store format.
 pub const KEY_CHARGE_BYTES: usize = 128;
 
 /// Returns the CRC-32 of the encoding of a message.
@@ -63,7 +60,7 @@ pub fn checksum_of(message: &impl prost::Message) -> u32 {
     crc32fast::hash(&message.encode_to_vec())
 }
 
-/// Raft's term and vote. A server must persist them before it answers (Raft §5.1).
+/// Raft's term and vote. A server must persist them before it responds to a message (Raft §5.1).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct HardState {
     /// The latest term that this server has seen. It never decreases.
@@ -72,37 +69,36 @@ pub struct HardState {
     pub vote: Option<NodeId>,
 }
 
-/// The effect of a quota on a server.
+/// Whether a server enforces the quota on the total size of its store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum QuotaState {
     /// There is no quota, or the store has not caught up.
     #[default]
     Unknown,
-    /// The store has always been above the quota, and takes new values.
+    /// The store has exceeded the quota ever since the server started, so the quota is not enforced and puts are accepted.
     Waived,
-    /// New values are refused above the quota.
+    /// Puts are rejected while the store exceeds the quota.
     Enforced,
 }
 
-/// The free space for a server's log, from least to most. It is less than `Enough` only while the
-/// disk has no space for another segment.
+/// The amount of disk space left for a server's log, from least to most. It is below `Enough` only while the disk is too full for another log segment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, strum::FromRepr)]
 pub enum LogRoom {
-    /// Only for entries that keep the cluster available: elections and configuration changes.
+    /// Space remains only for entries that keep the cluster available: elections and configuration changes.
     Reserved = 0,
-    /// Also for deletes, with which clients free space.
+    /// Space also remains for deletes, with which clients can free space. Puts are rejected.
     Deletes = 1,
-    /// For all writes, but a snapshot is due so that the log can be truncated.
+    /// Space remains for all writes, but a snapshot is due so that the log can be truncated.
     Short = 2,
-    /// For all writes.
+    /// There is enough space for all writes.
     #[default]
     Enough = 3,
 }
 
-/// A lease at one position of the log.
+/// The state of a lease at one log index, as stored in snapshots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lease {
-    /// Its id.
+    /// The lease id that clients use.
     pub id: i64,
     /// The time to live after a grant or a renewal, in seconds.
     pub ttl_s: u64,
@@ -112,15 +108,15 @@ pub struct Lease {
 }
 
 impl Lease {
-    /// The least time to live, in seconds.
+    /// The minimum time to live, in seconds.
     pub const MIN_TTL_S: i64 = 2;
-    /// The longest time to live, in seconds.
+    /// The maximum time to live, in seconds.
     pub const MAX_TTL_S: i64 = 9_000_000_000;
-    /// The most leases of a store.
+    /// The maximum number of leases in a store.
     pub const MAX_COUNT: usize = 2_000_000;
 }
 
-/// The start of the history in a snapshot. The first format has none.
+/// The store format and the oldest readable revision of a snapshot. Snapshots of the first format have no history, and lack this record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HistoryStart {
     /// The format by which the entries after the snapshot are applied.
@@ -138,12 +134,12 @@ pub struct SnapshotMeta {
     pub term: Term,
     /// The revision of the last change up to `index`.
     pub revision: Revision,
-    /// The configuration at `index`. Without it, a restored server would not know its peers.
+    /// The configuration at `index`. It is needed to find the peers once the configuration entries have been truncated from the log.
     pub configuration: Configuration,
 }
 
 impl SnapshotMeta {
-    /// Returns the header of a backup. No restore needs the predecessors.
+    /// Returns the metadata to write into a backup. It omits the clusters that forced recoveries have replaced, because a restore does not use them.
     #[must_use]
     pub fn for_backup(&self) -> SnapshotMeta {
         let mut meta = self.clone();

@@ -1,12 +1,11 @@
-//! Names the previous release, and words the refusal of older ones.
+//! Names the previous release, and formats the error for peers that are older than that.
 //!
-//! A peer shows its release by two numbers: its latest format, which must be at least
-//! [`Format::AUTOMATIC`](super::Format::AUTOMATIC), and the [generation](super::Profile::OLDEST_GENERATION) in its profile.
+//! Two numbers identify a peer's release: the latest store format that it supports, which must be at least [`Format::AUTOMATIC`](super::Format::AUTOMATIC), and the [generation](super::Profile::OLDEST_GENERATION) in its peer info.
 
-/// The only other release with which this one forms a cluster.
+/// The only other release whose servers can be in one cluster with servers of this release.
 pub const PREVIOUS_RELEASE: &str = "0.12.0";
 
-/// Says that the servers with these names are too old, and what to do.
+/// Returns a message that the named servers run a release that is too old, with advice on how to upgrade.
 #[must_use]
 pub fn outdated_advice(names: &[String]) -> String {
     let (names, verb) = (names.join(", "), if names.len() == 1 { "runs" } else { "run" });

@@ -1,15 +1,12 @@
-//! Defines the part of a configuration that etcd's tools manage: member ids, URLs and reservations.
+//! Defines the member list of etcd's API, which is part of the cluster's configuration: member ids, URLs, and reservations for members that were added but have not started.
 //!
 //! ```text
-//!   MemberAdd ──> reserved ── the first server with its URL ──> taken ── MemberRemove ──> gone
+//!   MemberAdd ──> reserved ── the first server with its URL joins ──> in use ── MemberRemove ──> gone
 //! ```
 //!
-//! A member id is separate from the node id, which stays the random id of a data directory. So a
-//! tool can name a member before it exists, and an empty disk never inherits a vote. A member needs
-//! no seat while its id and its URLs follow from its node id and its addresses.
+//! A member id is separate from the node id, which is the random id of a data directory. An operator can therefore refer to a member before its server exists, and an empty disk never inherits a vote. A member needs no entry in the list as long as its member id equals its node id and its URLs can be derived from its addresses.
 //!
-//! A reservation is taken once, and does not vote. Its server joins as a learner like any other, so
-//! `MemberAdd` cannot cost the quorum.
+//! A reservation can be used only once, and has no vote. Its server joins as a learner like any other, so `MemberAdd` can never make the cluster lose its quorum.
 
 use std::net::SocketAddr;
 
@@ -17,25 +14,25 @@ use prost::{Enumeration, Message};
 
 use super::NodeId;
 
-/// The most URLs of one kind that a member has.
+/// The maximum number of peer URLs of a member, and also of its client URLs.
 pub const MAX_URLS: usize = 16;
 /// The longest URL without its scheme, in bytes.
 const MAX_ADDRESS_BYTES: usize = 248;
-/// The most expelled nodes that are kept, and the most barred addresses.
+/// The maximum length of [`Roster::expelled`], and also of [`Roster::barred`]. The oldest items are dropped first.
 const MAX_EXPELLED: usize = 256;
-/// The most predecessors that are kept.
+/// The maximum length of [`Roster::predecessors`]. The oldest items are dropped first.
 const MAX_PREDECESSORS: usize = 8;
 
-/// The seats of a cluster, and who may not return to it. Field numbers are a format on disk.
+/// The member entries of etcd's API, and the servers that must not rejoin the cluster. The field numbers are part of the on-disk format.
 #[derive(Clone, PartialEq, Eq, Hash, Message)]
 pub struct Roster {
-    /// The reservations, and the members that have a seat.
+    /// The reservations for future members, and the entries of those members whose id or URLs differ from the defaults.
     #[prost(message, repeated, tag = "1")]
     pub seats: Vec<Seat>,
-    /// The nodes that `MemberRemove` has removed, and the marks of [`Roster::time_out`], oldest first.
+    /// The ids of the nodes that `MemberRemove` has removed, oldest first. Nodes that were removed for being unreachable appear with their bits inverted; see [`Roster::time_out`].
     #[prost(fixed64, repeated, tag = "2")]
     pub expelled: Vec<u64>,
-    /// The peer addresses of those that were running, until `MemberAdd` names them.
+    /// The peer addresses of servers that were still running when `MemberRemove` removed them. No server may join from these until `MemberAdd` names them again.
     #[prost(string, repeated, tag = "3")]
     pub barred: Vec<String>,
     /// The hash of the backup that the cluster was restored from, or 0.
@@ -46,22 +43,22 @@ pub struct Roster {
     pub predecessors: Vec<Predecessor>,
 }
 
-/// The member from whose data a cluster was forced.
+/// Identifies the member, and the position in its log, from which a forced recovery created a new cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Message)]
 pub struct Predecessor {
-    /// Its cluster.
+    /// The id of the replaced cluster.
     #[prost(fixed64, tag = "1")]
     pub cluster: u64,
-    /// Its node id in that cluster.
+    /// The member's node id in the replaced cluster.
     #[prost(fixed64, tag = "2")]
     pub node: u64,
-    /// The last entry of its log that the new cluster took.
+    /// The index of the last entry of the member's log that the new cluster has kept.
     #[prost(uint64, tag = "3")]
     pub index: u64,
-    /// The term of that entry.
+    /// The term of the entry at `index`.
     #[prost(uint64, tag = "4")]
     pub term: u64,
-    /// The revision of its store after that entry.
+    /// The store's revision after the entry at `index`.
     #[prost(uint64, tag = "5")]
     pub revision: u64,
 }
@@ -80,22 +77,22 @@ impl Predecessor {
     }
 }
 
-/// A member as etcd's API shows it.
+/// An entry in the member list of etcd's API: a member, or a reservation for a future one.
 #[derive(Clone, PartialEq, Eq, Hash, Message)]
 pub struct Seat {
     /// The member id.
     #[prost(fixed64, tag = "1")]
     pub id: u64,
-    /// The node that has taken the seat, or 0 while it is reserved.
+    /// The node id of the server that uses this entry, or 0 while the entry is only reserved.
     #[prost(fixed64, tag = "2")]
     pub node: u64,
-    /// The name of a founder that has not started.
+    /// The name of an initial member that has not started yet.
     #[prost(string, tag = "3")]
     pub name: String,
     /// The peer URLs in the member list.
     #[prost(string, repeated, tag = "4")]
     pub peer_urls: Vec<String>,
-    /// The peer URLs in the node's settings. They replace the others when they change.
+    /// The peer URLs in the server's own settings. When these change, they overwrite `peer_urls`.
     #[prost(string, repeated, tag = "5")]
     pub advertised: Vec<String>,
     /// The client URLs in the node's settings.
@@ -106,54 +103,54 @@ pub struct Seat {
     pub is_learner: bool,
 }
 
-/// What a server tells each peer about its settings.
+/// The settings and state that a server reports to each of its peers.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Profile {
-    /// Its URLs for peers.
+    /// The server's URLs for peers.
     #[prost(string, repeated, tag = "1")]
     pub peer_urls: Vec<String>,
-    /// Its URLs for clients.
+    /// The server's URLs for clients.
     #[prost(string, repeated, tag = "2")]
     pub client_urls: Vec<String>,
-    /// It stays out of the cluster after `MemberRemove`, and does not join again by itself.
+    /// After `MemberRemove`, the server stays out of the cluster instead of rejoining automatically.
     #[prost(bool, tag = "3")]
     pub is_managed: bool,
-    /// It shuts down, so a leader picks another successor.
+    /// The server is shutting down, so a leader should not transfer leadership to it.
     #[prost(bool, tag = "4")]
     pub is_draining: bool,
-    /// The memory that its snapshot or backup keeps, for which a leader shortens the history.
+    /// The memory that a running snapshot or backup pins on the server. The leader compacts more history to make up for it.
     #[prost(uint64, tag = "5")]
     pub spared_bytes: u64,
-    /// Tells releases apart. Each release raises it.
+    /// Identifies the server's release. Each release increases this number.
     #[prost(uint32, tag = "6")]
     pub generation: u32,
-    /// Its setting `non-voter`.
+    /// The server's setting `non-voter`.
     #[prost(bool, tag = "7")]
     pub is_non_voter: bool,
-    /// Its setting `leader-priority`.
+    /// The server's setting `leader-priority`.
     #[prost(uint64, tag = "8")]
     pub leader_priority: u64,
-    /// It has a priority, is ready, and has no slow disk.
+    /// The server has a leader priority, is ready to serve, and its disk is not slow.
     #[prost(bool, tag = "9")]
     pub wants_leadership: bool,
-    /// New values must wait for a snapshot.
+    /// The server asks the other members to pause puts until a snapshot has freed its memory or disk.
     #[prost(bool, tag = "10")]
     pub holds_values: bool,
-    /// Its setting `election-timeout`.
+    /// The server's setting `election-timeout`.
     #[prost(uint64, optional, tag = "11")]
     pub election_timeout_ms: Option<u64>,
-    /// It has started again by itself after its removal for silence, so it must replace no member.
+    /// The server has restarted automatically after it was removed for being unreachable. It must not replace another member that now has its name.
     #[prost(bool, tag = "12")]
     pub is_rejoining: bool,
-    /// The node ids of the servers that it refuses as the leader, because it does not expect them.
+    /// The node ids of servers that this server does not expect in the cluster, and therefore rejects as its leader.
     #[prost(fixed64, repeated, tag = "13")]
     pub unexpected: Vec<u64>,
 }
 
-/// A tool's request to change a member. It may be repeated.
+/// A request through etcd's API to add, update, promote or remove a member. It is safe to send again.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct MemberChange {
-    /// The change.
+    /// The operation to perform.
     #[prost(enumeration = "ChangeKind", tag = "1")]
     pub kind: i32,
     /// The member id.
@@ -165,7 +162,7 @@ pub struct MemberChange {
     /// The number of this attempt.
     #[prost(fixed64, tag = "4")]
     pub number: u64,
-    /// The leader sets it, and returns the request.
+    /// The reason for a rejection. The leader sets it and sends the request back.
     #[prost(enumeration = "ChangeRefusal", optional, tag = "5")]
     pub refusal: Option<i32>,
 }
@@ -176,9 +173,9 @@ pub struct MemberChange {
 pub enum ChangeKind {
     /// Replaces the peer URLs.
     Update = 0,
-    /// Reserves a seat whose member votes once it has caught up.
+    /// Reserves an entry for a new member, which becomes a voter once it has caught up.
     AddVoter = 1,
-    /// Reserves a seat whose member waits for its promotion.
+    /// Reserves an entry for a new member, which stays a learner until `MemberPromote`.
     AddLearner = 2,
     /// Makes a learner a voter.
     Promote = 3,
@@ -186,7 +183,7 @@ pub enum ChangeKind {
     Remove = 4,
 }
 
-/// The reason why a [`MemberChange`] is refused. The texts are etcd's, because tools compare them.
+/// The reason why a [`MemberChange`] is rejected. The messages are identical to etcd's, because tools match on them.
 #[derive(
     Clone,
     Copy,
@@ -232,13 +229,13 @@ pub enum ChangeRefusal {
 }
 
 impl Roster {
-    /// Returns whether a configuration without a roster says the same.
+    /// Returns whether the list has no content, so that an encoded configuration can omit it.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         *self == Roster::default()
     }
 
-    /// Returns the seat of a node.
+    /// Returns the entry that a node uses, if it has one.
     #[must_use]
     pub fn seat_of(&self, node: NodeId) -> Option<&Seat> {
         self.seats.iter().find(|seat| seat.node == node.0)
@@ -256,12 +253,12 @@ impl Roster {
         self.seat_of(node).is_some_and(|seat| seat.is_learner)
     }
 
-    /// Returns the seats that no node has taken.
+    /// Returns the entries that are reserved for servers that have not joined yet.
     pub fn reservations(&self) -> impl Iterator<Item = &Seat> {
         self.seats.iter().filter(|seat| seat.node == 0)
     }
 
-    /// Returns the seat with this member id. If there is none, the id is that of a node, which gets one.
+    /// Returns the entry with this member id. If there is none, `id` must be a node id, and an entry is created for that node.
     pub fn seat_mut(&mut self, id: u64) -> &mut Seat {
         let at = self.seats.iter().position(|seat| seat.id == id).unwrap_or_else(|| {
             self.seats.push(Seat { id, node: id, ..Seat::default() });
@@ -270,7 +267,7 @@ impl Roster {
         &mut self.seats[at]
     }
 
-    /// Gives a node the reservation with this member id.
+    /// Assigns the reserved entry with this member id to a joining node.
     pub fn take(&mut self, id: u64, node: NodeId, profile: &Profile) {
         let seat = self.seat_mut(id);
         assert_eq!(seat.node, 0, "a reservation is taken once");
@@ -279,12 +276,12 @@ impl Roster {
         seat.client_urls.clone_from(&profile.client_urls);
     }
 
-    /// Lets servers with these URLs join again.
+    /// Allows servers with these peer URLs to join again.
     pub fn unbar(&mut self, urls: &[String]) {
         self.barred.retain(|barred| !addresses(urls).any(|addr| addr == *barred));
     }
 
-    /// Notes the removal of a node by a tool. `urls` stay out, too.
+    /// Records that `MemberRemove` has removed a node, and bans servers with `urls` from joining.
     pub fn expel(&mut self, node: NodeId, urls: &[String]) {
         self.expelled.push(node.0);
         self.expelled.drain(..self.expelled.len().saturating_sub(MAX_EXPELLED));
@@ -292,24 +289,24 @@ impl Roster {
         self.barred.drain(..self.barred.len().saturating_sub(MAX_EXPELLED));
     }
 
-    /// Notes the removal of a node for its silence. The mark is its inverted id, which belongs to no server.
+    /// Records that a node was removed for being unreachable. Its id is stored with all bits inverted, so that it is not mistaken for a removal by `MemberRemove`.
     pub fn time_out(&mut self, node: NodeId) {
         self.expel(NodeId(!node.0), &[]);
     }
 
-    /// Returns whether a node was removed for its silence.
+    /// Returns whether a node was removed for being unreachable.
     #[must_use]
     pub fn has_timed_out(&self, node: NodeId) -> bool {
         self.expelled.contains(&!node.0)
     }
 
-    /// Notes that this cluster was forced from `predecessor`. Keeps only the newest ones.
+    /// Records that a forced recovery created this cluster from `predecessor`. Only the newest predecessors are kept.
     pub fn succeed(&mut self, predecessor: Predecessor) {
         self.predecessors.push(predecessor);
         self.predecessors.drain(..self.predecessors.len().saturating_sub(MAX_PREDECESSORS));
     }
 
-    /// Returns whether one of these URLs stays out.
+    /// Returns whether any of these peer URLs is banned from joining.
     #[must_use]
     pub fn bars(&self, urls: &[String]) -> bool {
         addresses(urls).any(|address| self.barred.contains(&address))
@@ -317,13 +314,13 @@ impl Roster {
 }
 
 impl Seat {
-    /// Returns the seat of a founder: its URLs in the member list, and those in its settings.
+    /// Returns the entry of an initial member. `peer_urls` are its URLs in the member list, and `advertised` those in its own settings.
     #[must_use]
     pub fn of_founder(node: u64, peer_urls: Vec<String>, advertised: Vec<String>) -> Seat {
         Seat { id: node, node, peer_urls, advertised, ..Seat::default() }
     }
 
-    /// Returns whether this is such a seat, with valid URLs.
+    /// Returns whether this entry has valid URLs, and equals what [`Seat::of_founder`] returns for `node`.
     #[must_use]
     pub fn is_of_founder(&self, node: u64) -> bool {
         are_urls(&self.peer_urls)
@@ -331,7 +328,7 @@ impl Seat {
             && *self == Seat::of_founder(node, self.peer_urls.clone(), self.advertised.clone())
     }
 
-    /// Returns whether the member list or the node's settings have this address.
+    /// Returns whether `addr` is one of the member's peer addresses, either in the member list or in its own settings.
     #[must_use]
     pub fn is_at(&self, addr: &str) -> bool {
         self.addrs().any(|it| it == addr)
@@ -342,7 +339,7 @@ impl Seat {
         addresses(&self.peer_urls).chain(addresses(&self.advertised))
     }
 
-    /// Returns the address of the seat if a tool has given it none of the node's own.
+    /// Returns the peer address from the member list if none of its URLs match the server's own settings, as after `MemberUpdate`. Prefers an address that is not a loopback address.
     #[must_use]
     pub fn moved_to(&self) -> Option<String> {
         let best = addresses(&self.peer_urls).min_by_key(|address| address.starts_with("127."));
@@ -353,10 +350,10 @@ impl Seat {
 impl Profile {
     /// The [`generation`](Profile::generation) of this release.
     pub const GENERATION: u32 = 6;
-    /// The generation of the [previous release](super::PREVIOUS_RELEASE). A server exchanges no message with an older one.
+    /// The generation of the [previous release](super::PREVIOUS_RELEASE). A server exchanges no messages with peers of a lower generation.
     pub const OLDEST_GENERATION: u32 = 5;
 
-    /// Returns whether a roster can hold the URLs.
+    /// Returns whether the peer and client URLs are valid for the member list.
     #[must_use]
     pub fn is_valid(&self) -> bool {
         are_urls(&self.peer_urls) && are_urls(&self.client_urls)
@@ -380,13 +377,14 @@ pub fn addresses(urls: &[String]) -> impl Iterator<Item = String> {
     urls.iter().filter_map(|url| address_of(url))
 }
 
-/// Splits `host:port`, and removes the brackets of an IPv6 address. A Unix socket has neither.
+/// Splits `host:port`, and removes the brackets of an IPv6 address. Returns `None` for a Unix socket.
 #[must_use]
 pub fn host_and_port(addr: &str) -> Option<(&str, u16)> {
     let (host, port) = addr.rsplit_once(':').filter(|_| !addr.starts_with("unix://"))?;
     Some((host.trim_matches(['[', ']']), port.parse().ok()?))
 }
 
+/// Normalizes a member URL to `host:port` or `unix://path`. `localhost` and the unspecified IP address become `127.0.0.1`. Returns `None` if the URL is invalid.
 fn address_of(url: &str) -> Option<String> {
     let (scheme, rest) = url.split_once("://")?;
     if !(1..=MAX_ADDRESS_BYTES).contains(&rest.len()) || rest.contains(char::is_control) {
@@ -394,6 +392,7 @@ fn address_of(url: &str) -> Option<String> {
     } else if matches!(scheme, "unix" | "unixs") {
         return Some(format!("unix://{rest}"));
     }
+
     let (host, port) = rest.rsplit_once(':').filter(|_| matches!(scheme, "http" | "https"))?;
     let host = host.to_ascii_lowercase();
     let port = port.parse::<u16>().ok()?;

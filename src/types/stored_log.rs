@@ -1,10 +1,10 @@
-//! Describes consecutive entries of the log that are only on disk.
+//! Summarizes a range of log entries whose content is on disk but not in memory.
 
 use bytes::Bytes;
 
 use super::{Entry, EntryKind, Index, Term};
 
-/// The terms and configurations of consecutive entries: all that Raft needs without reading them.
+/// The terms and the configuration entries of a range of log entries. This is all that Raft needs in memory for entries that are only on disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StoredLog {
     /// The first index of each term.
@@ -32,7 +32,7 @@ impl StoredLog {
         self.first().map_or(0, |first| self.last.next().0 - first.0)
     }
 
-    /// Returns the term of an entry, if it is among these.
+    /// Returns the term of the entry at `index`, or `None` if that index is outside the range.
     #[must_use]
     pub fn term(&self, index: Index) -> Option<Term> {
         let begun = self.terms.partition_point(|(first, _)| *first <= index);
@@ -52,12 +52,12 @@ impl StoredLog {
         }
         self.last = entry.index();
         if entry.kind() == EntryKind::Configuration {
-            // The record may be a slice of a whole segment.
+            // Copy the record. It may be a slice of a whole segment, which it would otherwise keep in memory.
             self.configurations.push(Entry::from_copy(Bytes::copy_from_slice(entry.record())));
         }
     }
 
-    /// Drops the entries from `from` on.
+    /// Drops the entry at index `from` and all later ones.
     pub fn truncate(&mut self, from: Index) {
         if from <= self.last {
             self.terms.retain(|(first, _)| *first < from);

@@ -1,26 +1,25 @@
-//! Defines what a member of a forced cluster and a member of the cluster that it replaced tell each
-//! other in the handshake of a link. `replica/membership/succession.rs` explains the protocol.
+//! Defines the handshake data with which a cluster that was created by a forced recovery fences the members of the cluster that it replaced. `replica/membership/succession.rs` explains the protocol.
 
 use super::{ClusterId, NodeId, Predecessor};
 
-/// A dial for a link from a member of another cluster.
+/// An incoming peer connection from a member of another cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ForeignDial {
     /// The dialer's cluster.
     pub cluster: ClusterId,
-    /// The dialer.
+    /// The dialer's node id.
     pub from: NodeId,
     /// The member that the dialer expects at this address.
     pub to: NodeId,
-    /// The host from which the dial came, for people.
+    /// The host that the connection came from. Used only in messages for operators.
     pub host: String,
 }
 
-/// The answer that the dialer's cluster was replaced.
+/// The handshake response that notifies a dialer that a forced recovery has replaced its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Successor {
-    /// The forced cluster.
+    /// The id of the new cluster.
     pub cluster: ClusterId,
-    /// The member from whose data it was forced.
+    /// The member and log position from which the new cluster was created.
     pub predecessor: Predecessor,
 }

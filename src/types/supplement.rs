@@ -1,18 +1,18 @@
-//! Defines the parts that snapshots have from [format 5](super::Format::SHARED) on. Field numbers are a format on disk.
+//! Defines the snapshot sections that were added in [format 5](super::Format::SHARED): prefix quotas, lease owners, and a summary of compacted deletes. The protobuf field numbers are part of the on-disk format and must not change.
 
 use bytes::Bytes;
 use prost::{Message, Oneof};
 
-/// A part of a snapshot beside its keys, leases, users and claims.
+/// A section of a snapshot with state other than keys, leases, users and lock claims.
 #[derive(Clone, PartialEq, Eq, Oneof)]
 pub enum Supplement {
-    /// All quotas. They come before the keys, which are summed as they load.
+    /// All prefix quotas. They precede the keys in a snapshot, so that each prefix's usage can be summed while the keys load.
     #[prost(message, tag = "1")]
     Quotas(QuotaPart),
     /// The owners of some leases.
     #[prost(message, tag = "2")]
     Owners(OwnerPart),
-    /// The summary of the compacted deletes. Each member has its own, so no hash and no backup has it.
+    /// The summary of the compacted deletes. It differs between members, so store hashes and backups exclude it.
     #[prost(message, tag = "3")]
     Deletes(DeletePart),
 }
@@ -20,18 +20,18 @@ pub enum Supplement {
 /// The quotas of a store.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct QuotaPart {
-    /// In ascending order of their prefixes.
+    /// The quotas, sorted by prefix.
     #[prost(message, repeated, tag = "1")]
     pub quotas: Vec<Quota>,
 }
 
-/// A limit for the keys with one prefix.
+/// A limit on the total size of the keys and values under one prefix.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Quota {
     /// The prefix, which is not empty.
     #[prost(bytes = "bytes", tag = "1")]
     pub prefix: Bytes,
-    /// The most that its keys may be [charged](super::KEY_CHARGE_BYTES). In a command, 0 deletes the quota.
+    /// The limit in bytes, including a [fixed overhead](super::KEY_CHARGE_BYTES) per key. In a command, 0 deletes the quota.
     #[prost(uint64, tag = "2")]
     pub limit_bytes: u64,
 }
@@ -39,15 +39,15 @@ pub struct Quota {
 /// The owners of some leases.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct OwnerPart {
-    /// A user with many leases is in several parts.
+    /// The users and their leases. A user with many leases may appear in several sections.
     #[prost(message, repeated, tag = "1")]
     pub owners: Vec<Owner>,
 }
 
-/// A user that has taken leases.
+/// A user and the leases that were granted to that user.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Owner {
-    /// Its name. The user may have been deleted since.
+    /// The user's name. The user may have been deleted since.
     #[prost(string, tag = "1")]
     pub name: String,
     /// The ids of the leases.
@@ -55,34 +55,35 @@ pub struct Owner {
     pub leases: Vec<i64>,
 }
 
-/// A summary of the deletes whose events a snapshot lacks.
+/// A summary of the deletes whose events are missing from a snapshot because they were compacted.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct DeletePart {
-    /// The compacted revision of that snapshot. The summary is void once a restore has compacted further.
+    /// The compacted revision of the snapshot. The summary is invalid if a restore compacts beyond this revision.
     #[prost(uint64, tag = "1")]
     pub compacted: u64,
-    /// The summary covers the deletes from this revision on.
+    /// The oldest revision whose deletes the summary covers.
     #[prost(uint64, tag = "2")]
     pub floor: u64,
-    /// Each of those deletes is in a range whose revision is at least its own.
+    /// The key ranges with deletes. Every covered delete lies in a range whose `revision` is at least that of the delete.
     #[prost(message, repeated, tag = "3")]
     pub ranges: Vec<DeletedRange>,
 }
 
-/// Keys of which some were deleted.
+/// A range of keys in which at least one key was deleted.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct DeletedRange {
     /// The first key.
     #[prost(bytes = "vec", tag = "1")]
     pub first: Vec<u8>,
-    /// The last key, which is in the range. It is empty if that is the first one.
+    /// The last key of the range, inclusive. Empty if it equals `first`.
     #[prost(bytes = "vec", tag = "2")]
     pub last: Vec<u8>,
-    /// No key of the range has a later delete in the summary.
+    /// An upper bound on the revisions of the summarized deletes in this range.
     #[prost(uint64, tag = "3")]
     pub revision: u64,
 }
 
+/// Wraps [`Supplement`] for decoding, because prost decodes a oneof only as part of a message.
 #[derive(Message)]
 struct Stored {
     #[prost(oneof = "Supplement", tags = "1, 2, 3")]
@@ -90,7 +91,7 @@ struct Stored {
 }
 
 impl Supplement {
-    /// Returns its encoding.
+    /// Returns the section's protobuf encoding.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(self.encoded_len());
@@ -98,7 +99,7 @@ impl Supplement {
         bytes
     }
 
-    /// Decodes a supplement. The result shares no memory with `bytes`.
+    /// Decodes a section. The result shares no memory with `bytes`.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Supplement> {
         Stored::decode(bytes).ok()?.supplement

@@ -1,4 +1,4 @@
-//! Derives the timeouts of a server from its settings and from what it measures.
+//! Derives a server's timeouts from its settings and from measured round trips and disk writes.
 //!
 //! ```text
 //!   settings ─────────────────┐
@@ -14,28 +14,26 @@
 //! | a silent link | 5 s | six round trips, or twice the setting |
 //! | a probe of gossip | 200 ms | two round trips, or two thirds of the setting |
 //!
-//! No promise of safety depends on these times. The settings are their floor. They grow at once, and
-//! shrink by half in about 20 seconds.
+//! Raft's safety does not depend on these timeouts. The settings are their lower bound. The timeouts grow immediately, and shrink by half in about 20 seconds.
 //!
-//! Slow flushes lengthen the wait for an election, but not the detection of a lost leader, because
-//! heartbeats need no disk. `replica/pace.rs` takes the measurements.
+//! Slow disk flushes lengthen the wait for an election to finish. They do not delay the detection of a lost leader, because heartbeats need no disk write. `replica/pace.rs` takes the measurements.
 
-/// The default interval between heartbeats. Several may be late without an election.
+/// The default interval between heartbeats. It is short enough that several can be late without causing an election.
 pub const HEARTBEAT_INTERVAL_MS: u64 = 50;
-/// The default of the least election timeout.
+/// The default lower bound of the election timeout.
 pub const ELECTION_TIMEOUT_MS: u64 = 300;
 /// A disk counts as hung once a write of the log has been outstanding for this long.
 pub const HUNG_DISK_MS: u64 = 12_000;
 
-/// Silences and failed campaigns stretch the election timeout up to this time.
+/// The limit up to which missed heartbeats and failed campaigns raise the election timeout.
 const MAX_STRETCHED_MS: u64 = 4_000;
-/// Round trips lengthen it up to this time.
+/// The limit up to which slow round trips raise the election timeout.
 const MAX_ELECTION_MS: u64 = 10_000;
-/// A longer durable write is a stall, and no measure of the disk's speed.
+/// The cap on a measured durable write. A longer one is a stall, which says nothing about the disk's normal speed.
 const MAX_FLUSH_MS: u64 = 4_000;
-/// The least timeout of calls and of links.
+/// The minimum timeout for a call that waits for a leader, and for a silent peer connection.
 const MIN_PATIENCE_MS: u64 = 5_000;
-/// The estimates lose one in this many parts each second.
+/// Each second, the measured estimates shrink by their value divided by this number.
 const RELAX_PARTS: u64 = 32;
 
 /// The timeouts of one server.
@@ -43,13 +41,13 @@ const RELAX_PARTS: u64 = 32;
 pub struct Timing {
     heartbeat_ms: u64,
     min_election_ms: u64,
-    /// The longest round trip to a peer, apart from non-voters.
+    /// The longest round trip to a peer, excluding non-voters.
     round_trip_ms: u64,
-    /// The same with non-voters.
+    /// The longest round trip to a peer, including non-voters.
     farthest_ms: u64,
     /// The longest recent durable write.
     flush_ms: u64,
-    /// The election timeout that recent silences and failed campaigns call for.
+    /// The raised election timeout that results from recent missed heartbeats and failed campaigns.
     stretched_ms: u64,
     relaxed_at_ms: u64,
 }
@@ -88,20 +86,19 @@ impl Timing {
         self.round_trip_ms
     }
 
-    /// Returns the time in which a running peer answers a message that needs no disk.
+    /// Returns the time within which a running peer should respond to a message that needs no disk write.
     #[must_use]
     pub fn reply_ms(&self) -> u64 {
         self.min_election_ms.max((3 * self.round_trip_ms).min(MAX_ELECTION_MS))
     }
 
-    /// Returns the silence after which a leader or a majority counts as lost. Heartbeats need no disk,
-    /// so a slow one does not lengthen it.
+    /// Returns the election timeout: the silence after which a leader or a majority counts as lost. A slow disk does not lengthen it, because heartbeats need no disk write.
     #[must_use]
     pub fn election_ms(&self) -> u64 {
         self.reply_ms().max(self.stretched_ms)
     }
 
-    /// Returns the time that the disks add to an election: two servers store a vote, in two copies.
+    /// Returns the time that disk writes add to an election. The candidate and then a voter each store a vote in two copies, which makes four flushes.
     #[must_use]
     pub fn voting_ms(&self) -> u64 {
         4 * self.flush_ms
@@ -119,18 +116,18 @@ impl Timing {
         MIN_PATIENCE_MS.max(3 * self.settle_ms())
     }
 
-    /// Returns the silence after which a connection between servers is given up.
+    /// Returns the silence after which a connection between servers is closed.
     #[must_use]
     pub fn link_ms(&self) -> u64 {
         MIN_PATIENCE_MS.max(2 * self.for_any_peer().reply_ms())
     }
 
-    /// Records the longest round trip to a peer.
+    /// Records the longest round trip to a peer, excluding non-voters.
     pub fn set_round_trip(&mut self, round_trip_ms: u64) {
         self.round_trip_ms = round_trip_ms.min(MAX_ELECTION_MS);
     }
 
-    /// Records the longest round trip with non-voters.
+    /// Records the longest round trip to a peer, including non-voters.
     pub fn set_farthest(&mut self, farthest_ms: u64) {
         self.farthest_ms = farthest_ms.min(MAX_ELECTION_MS);
     }
@@ -146,8 +143,7 @@ impl Timing {
         self.flush_ms = self.flush_ms.max(took_ms.min(MAX_FLUSH_MS));
     }
 
-    /// Records that a living leader was silent for this long. That at most doubles the election timeout,
-    /// because the cause may have been a partition.
+    /// Raises the election timeout after a live leader was silent for `silent_ms`. The timeout at most doubles, because the silence may have been a network partition rather than a slow leader.
     pub fn heard_after(&mut self, silent_ms: u64) {
         let wanted_ms = 2 * silent_ms.min(self.election_ms());
         self.stretched_ms = self.stretched_ms.max(wanted_ms.min(MAX_STRETCHED_MS));
@@ -158,7 +154,7 @@ impl Timing {
         self.heard_after(self.election_ms());
     }
 
-    /// Shrinks the estimates, at most once a second.
+    /// Shrinks the measured flush time and the raised election timeout a little. Acts at most once per second.
     pub fn relax(&mut self, now_ms: u64) {
         if now_ms >= self.relaxed_at_ms + 1_000 {
             self.relaxed_at_ms = now_ms;

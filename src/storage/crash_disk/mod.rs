@@ -1,14 +1,8 @@
 //! Simulates a disk that loses unsynced data in a crash, for tests of storage and the simulator.
 //!
-//! Each file has live bytes, which a running process sees, and durable bytes. The same holds for
-//! names. After a power loss, each sector and each name that differs has at random its live or its
-//! durable version. After the process was killed, the live version remains, but is no more durable
-//! than before. (Pillai et al., "All File Systems Are Not Created Equal", OSDI 2014, lists what
-//! file systems guarantee. This disk guarantees no more than [`DiskOp`] says.)
+//! Each file has live bytes, which a running process sees, and durable bytes. The same holds for directory entries. After a power loss, each sector and each directory entry that differs between the two gets either version at random. After the process is killed, the live version remains, but is no more durable than before. (Pillai et al., "All File Systems Are Not Created Equal", OSDI 2014, lists what real file systems guarantee. This disk guarantees only what [`DiskOp`] documents.)
 //!
-//! Only the live version of a file is stored completely. The durable version of a block is saved
-//! when the block is first overwritten. So an op costs what it writes, and a power loss costs what
-//! is not durable:
+//! Only the live version of a file is stored completely. The durable version of a block is saved when the block is first overwritten. The cost of an operation is thus proportional to the bytes that it writes, and that of a power loss to the bytes that are not durable:
 //!
 //! ```text
 //!            block 0   block 1   block 2   block 3
@@ -31,24 +25,24 @@ use crate::prng::Prng;
 /// The unit that a disk writes atomically.
 pub const SECTOR_BYTES: usize = 512;
 
-/// The number of durable writes whose replaced bytes are kept.
+/// The number of recent durable writes for which the overwritten bytes are kept, so that a test can simulate a lost write.
 const MAX_REPLACED: usize = 16;
 
-/// A simulated disk in memory; see the module docs.
+/// A simulated in-memory disk that can lose unsynced data in a crash.
 #[derive(Clone, Debug, Default)]
 pub struct CrashDisk {
-    /// By number. A file keeps its number when it is renamed.
+    /// The files by inode number. A file keeps its number when it is renamed.
     files: BTreeMap<u64, Contents>,
     names: Names,
-    /// The number of the newest file or folder.
+    /// The most recently assigned inode number of a file or directory.
     last_number: u64,
-    /// The number of the folder that ops change.
+    /// The inode number of the directory that [`DiskOp`]s apply to.
     folder: u64,
-    /// The last durable writes and their files' numbers, oldest first; at most [`MAX_REPLACED`].
+    /// The most recent durable writes with their files' inode numbers, oldest first; at most [`MAX_REPLACED`].
     replaced: VecDeque<(u64, Replaced)>,
 }
 
-/// A durable write and the bytes that it replaced, which a drive that lost the write still holds.
+/// A durable write together with the bytes that it overwrote. Restoring those bytes simulates a drive that has lost the write.
 #[derive(Clone, Debug)]
 pub struct Replaced {
     /// The file's name when it was written.
@@ -66,23 +60,23 @@ type Before = Box<[u8]>;
 #[derive(Clone, Debug, Default)]
 struct Contents {
     live: Vec<u8>,
-    /// At most the length of `live`.
+    /// The file length that is sure to survive a power loss. At most the length of `live`.
     durable_len_bytes: usize,
-    /// By block. Blocks that are not here are durable up to `durable_len_bytes`.
+    /// The durable bytes of each block that has unsynced writes, by block number. All other blocks are durable up to `durable_len_bytes`.
     before: BTreeMap<usize, Before>,
-    /// A write that repeats durable bytes may undo the damage.
+    /// A test has corrupted the file. This disables the check that rewrites leave durable bytes unchanged, because a rewrite may undo the corruption.
     is_damaged: bool,
 }
 
 impl CrashDisk {
-    /// Executes an op completely.
+    /// Begins and finishes an operation.
     #[cfg(test)]
     pub(super) fn execute(&mut self, op: &DiskOp) {
         self.begin(op);
         self.finish(op);
     }
 
-    /// Begins an op: the process sees its effect, but nothing is durable yet.
+    /// Begins an operation: the process sees its effect, but nothing is durable yet.
     ///
     /// # Panics
     /// Panics if the file doesn't exist, or if the write begins beyond its end.
@@ -106,7 +100,7 @@ impl CrashDisk {
         }
     }
 
-    /// Finishes an op that was begun: makes durable what the op guarantees.
+    /// Finishes an operation that was begun, and makes durable whatever that operation guarantees.
     ///
     /// # Panics
     /// Panics if the file doesn't exist any more.
@@ -125,10 +119,7 @@ impl CrashDisk {
         }
     }
 
-    /// Simulates an op that was interrupted or failed after it was begun: any part of the data that
-    /// it wrote or should have synced is lost, unless that part was durable. The rest is no more
-    /// durable than before. (A failed sync drops pages: Rebello et al., "Can Applications Recover
-    /// from fsync Failures?", USENIX ATC 2020.)
+    /// Simulates an operation that was interrupted or failed after it began. A random part of the non-durable data that it wrote or should have synced is lost, and the rest stays non-durable. (A failed sync drops pages: Rebello et al., "Can Applications Recover from fsync Failures?", USENIX ATC 2020.)
     ///
     /// # Panics
     /// Panics if the file doesn't exist.
@@ -154,7 +145,7 @@ impl CrashDisk {
         self.drop_nameless();
     }
 
-    /// Changes the bytes of a file durably, as damage does.
+    /// Changes the bytes of a file durably, to simulate corruption.
     ///
     /// # Panics
     /// Panics if there is no such file.
@@ -165,7 +156,7 @@ impl CrashDisk {
         contents.sync();
     }
 
-    /// Removes a file durably, as damage does.
+    /// Removes a file durably, to simulate its loss.
     ///
     /// # Panics
     /// Panics if there is no such file.
@@ -173,7 +164,7 @@ impl CrashDisk {
         self.names.lose(&self.place(name));
     }
 
-    /// Returns the names of all files of storage.
+    /// Returns the files in the current directory whose names parse as a [`FileName`].
     pub fn files(&self) -> impl Iterator<Item = FileName> {
         let of_storage =
             |name: &Name| if let Name::Storage(file) = name { Some(*file) } else { None };
@@ -187,7 +178,7 @@ impl CrashDisk {
         files.map(|file| file.live.len() as u64).sum()
     }
 
-    /// Returns the last durable writes that no later one has overwritten, newest first.
+    /// Returns the most recent durable writes that no later write has overwritten, newest first.
     pub fn replaced(&self) -> impl Iterator<Item = &Replaced> {
         let newest_first = self.replaced.iter().rev().enumerate();
         newest_first
@@ -277,6 +268,7 @@ impl Contents {
         assert!(is_kept, "{}: durable bytes at {start} are written over", write.file);
     }
 
+    /// Saves the durable bytes of a block before it is overwritten, unless they are saved already.
     fn lay_aside(&mut self, block: usize) {
         let live = &self.live;
         let durable_len = self.durable_len_bytes;
@@ -300,7 +292,7 @@ impl Contents {
         self.before.clear();
     }
 
-    /// Chooses the live or the durable version of each sector, and makes the result durable.
+    /// Simulates a power loss: keeps the live or the durable version of each sector at random, and makes the result durable.
     fn settle(&mut self, prng: &mut Prng) {
         if self.before.is_empty() && self.durable_len_bytes == self.live.len() {
             return;
@@ -315,7 +307,7 @@ impl Contents {
         self.durable_len_bytes = self.live.len();
     }
 
-    /// Does the same for some blocks, but makes nothing durable.
+    /// Reverts random sectors of the given blocks to their durable version. Makes nothing durable.
     fn tear(&mut self, blocks: Range<usize>, prng: &mut Prng) {
         let odds = Odds::draw(prng);
         let torn: Vec<(usize, Before)> =
@@ -340,7 +332,7 @@ impl Contents {
     }
 }
 
-/// The probability that a sector keeps its live version, in quarters. Each value is equally likely.
+/// The probability that a sector keeps its live version in a crash. It is drawn uniformly from 0, 1/4, 1/2, 3/4 and 1.
 #[derive(Clone, Copy)]
 struct Odds {
     of_four: u64,

@@ -1,6 +1,6 @@
-//! Simulates the names of files and folders. A change is durable once one of its folders is synced.
+//! Simulates the directory entries of the crash-test disk. A change becomes durable once its source or target directory is synced.
 //!
-//! A rename is atomic, also across folders. A sync of a folder says nothing about the folder's own name.
+//! A rename is atomic, even across directories. Syncing a directory does not make its own entry in its parent durable.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::{fmt, io};
@@ -8,10 +8,10 @@ use std::{fmt, io};
 use crate::prng::Prng;
 use crate::storage::FileName;
 
-/// The number of the top folder.
+/// The inode number of the root directory.
 pub(super) const ROOT: u64 = 0;
 
-/// The number of a folder, and a name in it.
+/// Identifies a directory entry: the inode number of the directory, and a name in it.
 pub(super) type Place = (u64, Name);
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -20,16 +20,16 @@ pub(super) enum Name {
     Other(String),
 }
 
-/// The number of the file or folder at each place.
+/// All directory entries, each mapped to the inode number of its file or subdirectory.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Names {
     pub(super) live: BTreeMap<Place, u64>,
     durable: BTreeMap<Place, u64>,
-    /// The changes that are not durable, in order.
+    /// The changes that are not durable yet, oldest first.
     pending: Vec<Change>,
 }
 
-/// A creation, a rename or a removal.
+/// A change of directory entries: a creation (no `from`), a removal (no `to`), or a rename.
 #[derive(Clone, Debug)]
 struct Change {
     from: Option<Place>,
@@ -38,7 +38,7 @@ struct Change {
 }
 
 impl Names {
-    /// Returns the number of the file or folder at a path.
+    /// Returns the inode number of the file or directory at `path`.
     pub(super) fn find(&self, path: &str) -> io::Result<u64> {
         if path.is_empty() {
             return Ok(ROOT);
@@ -46,7 +46,7 @@ impl Names {
         Ok(*self.live.get(&self.place(path)?).ok_or(io::ErrorKind::NotFound)?)
     }
 
-    /// Returns the place of a path whose folder exists.
+    /// Returns the directory entry key for `path`. Its parent directory must exist, but the entry need not.
     pub(super) fn place(&self, path: &str) -> io::Result<Place> {
         let (dir, name) = path.rsplit_once('/').unwrap_or(("", path));
         let name = FileName::parse(name).map_or_else(|| Name::Other(name.into()), Name::Storage);
@@ -63,7 +63,7 @@ impl Names {
         self.pending.push(Change { from: None, to: Some(place), number });
     }
 
-    /// Renames a file or folder. Without a new place, removes it.
+    /// Renames a file or directory, or removes it if `to` is `None`.
     pub(super) fn change(&mut self, from: Place, to: Option<Place>) -> io::Result<()> {
         let number = self.live.remove(&from).ok_or(io::ErrorKind::NotFound)?;
         self.live.extend(to.clone().map(|to| (to, number)));
@@ -71,7 +71,7 @@ impl Names {
         Ok(())
     }
 
-    /// Makes the changes of a folder durable, and the earlier ones of the same places.
+    /// Makes the pending changes in a directory durable, along with all earlier changes to the same entries, on which they depend.
     pub(super) fn sync(&mut self, folder: u64) {
         let mut places = BTreeSet::new();
         let mut due = Vec::new();
@@ -87,7 +87,7 @@ impl Names {
         due.into_iter().rev().for_each(|change| self.keep(change));
     }
 
-    /// Keeps any of the pending changes. Without `prng`, keeps none.
+    /// Simulates a power loss: a random subset of the pending changes survives. Without `prng`, none does.
     pub(super) fn lose_power(&mut self, mut prng: Option<&mut Prng>) {
         for change in std::mem::take(&mut self.pending) {
             if prng.as_mut().is_some_and(|prng| prng.below(2) > 0) {
@@ -104,10 +104,11 @@ impl Names {
         self.pending.retain(|change| change.to.is_none() || change.number != lost);
     }
 
-    /// Forgets the folders that no crash can bring back. Returns the numbers of all that is left.
+    /// Drops the entries of directories that are unreachable, even after a crash. Returns the inode numbers that are still reachable.
     pub(super) fn prune(&mut self) -> BTreeSet<u64> {
         let mut left = BTreeSet::from([ROOT]);
         let mut count = 0;
+        // Repeat until a pass finds nothing new.
         while std::mem::replace(&mut count, left.len()) < left.len() {
             let pending = self.pending.iter().filter_map(|it| Some((it.to.as_ref()?, &it.number)));
             for ((folder, _), number) in self.live.iter().chain(&self.durable).chain(pending) {
@@ -116,6 +117,7 @@ impl Names {
                 }
             }
         }
+
         self.live.retain(|place, _| left.contains(&place.0));
         self.durable.retain(|place, _| left.contains(&place.0));
         self.pending.retain(|change| change.places().any(|place| left.contains(&place.0)));

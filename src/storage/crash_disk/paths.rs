@@ -1,4 +1,4 @@
-//! Reads and changes a [`CrashDisk`] by paths. They have `/`, and the empty one is the top folder.
+//! Gives access to a [`CrashDisk`] by path, like a file system. Components are separated by `/`, and the empty path is the root directory.
 
 #![allow(clippy::missing_errors_doc, reason = "each error is that of a file system")]
 
@@ -8,13 +8,12 @@ use super::names::{Name, Place};
 use super::{Contents, CrashDisk};
 
 impl CrashDisk {
-    /// Chooses the folder of all later [ops](crate::storage::DiskOp) and reads by file name. A missing
-    /// one has no files.
+    /// Selects the directory for all later [operations](crate::storage::DiskOp) and reads by file name. A missing directory behaves like an empty one.
     pub fn enter(&mut self, dir: &str) {
         self.folder = self.folder_at(dir).unwrap_or(u64::MAX);
     }
 
-    /// Returns the names in a folder.
+    /// Returns the names in a directory.
     pub fn names_in(&self, dir: &str) -> io::Result<Vec<String>> {
         Ok(self.names.within(self.folder_at(dir)?).map(Name::to_string).collect())
     }
@@ -24,7 +23,7 @@ impl CrashDisk {
         Ok(&self.files.get(&self.names.find(path)?).ok_or(ErrorKind::IsADirectory)?.live)
     }
 
-    /// Creates a folder.
+    /// Creates a directory.
     pub fn make_dir(&mut self, path: &str) -> io::Result<()> {
         if self.names.find(path).is_ok() {
             return Err(ErrorKind::AlreadyExists.into());
@@ -34,7 +33,7 @@ impl CrashDisk {
         Ok(())
     }
 
-    /// Creates or overwrites a file. Its bytes are durable, and its name is not.
+    /// Creates or overwrites a file. Its content is durable at once, but its directory entry is not.
     pub fn put(&mut self, path: &str, bytes: &[u8]) -> io::Result<()> {
         if self.names.find(path).is_err() {
             self.create(self.new_place(path)?, 0);
@@ -45,26 +44,26 @@ impl CrashDisk {
         Ok(())
     }
 
-    /// Renames a file or a folder. It replaces a file or an empty folder.
+    /// Renames a file or a directory. An existing file or empty directory at `to` is replaced.
     pub fn rename(&mut self, from: &str, to: &str) -> io::Result<()> {
         self.check_childless(to)?;
         self.names.change(self.names.place(from)?, Some(self.new_place(to)?))
     }
 
-    /// Removes a file or an empty folder.
+    /// Removes a file or an empty directory.
     pub fn remove(&mut self, path: &str) -> io::Result<()> {
         self.check_childless(path)?;
         self.names.change(self.names.place(path)?, None)
     }
 
-    /// Makes the names in a folder durable.
+    /// Makes the entries of a directory durable.
     pub fn sync_dir(&mut self, dir: &str) -> io::Result<()> {
         self.names.sync(self.folder_at(dir)?);
         self.drop_nameless();
         Ok(())
     }
 
-    /// Undoes all changes of names that are not durable.
+    /// Undoes all creations, renames and removals that are not durable.
     pub fn lose_names(&mut self) {
         self.names.lose_power(None);
         self.drop_nameless();
@@ -98,7 +97,7 @@ mod tests {
     use super::*;
     use crate::prng::Prng;
 
-    /// Returns the sets of these paths that a power loss may leave.
+    /// Returns every combination of these paths that can exist after a power loss.
     fn survivors<'a>(disk: &CrashDisk, paths: [&'a str; 2]) -> BTreeSet<Vec<&'a str>> {
         let left = |seed| {
             let mut disk = disk.clone();

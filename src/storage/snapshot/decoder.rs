@@ -1,4 +1,4 @@
-//! Decodes the bytes of a snapshot into verified items.
+//! Decodes a snapshot file, and verifies its checksums while doing so.
 
 use bytes::{Buf, Bytes};
 use prost::Message;
@@ -17,8 +17,7 @@ use crate::types::{
 /// The number of bytes read from a file at a time.
 const PIECE_BYTES: usize = 1 << 20;
 
-/// Decodes a snapshot that arrives in pieces of any size. After each piece, call
-/// [`next_part`](SnapshotDecoder::next_part) until it returns `None`.
+/// Decodes a snapshot that arrives in chunks of any size. After each chunk, call [`next_part`](SnapshotDecoder::next_part) until it returns `None`.
 ///
 /// An item is returned as soon as its frame is verified, before the rest of the snapshot is.
 /// Collect the items in a new store, and replace the old one only after
@@ -29,7 +28,7 @@ pub struct SnapshotDecoder {
     version: u32,
     header: Option<(ClusterId, SnapshotMeta)>,
     items: u64,
-    /// The number of leases, and of frames of users, claims and supplements.
+    /// What the footer counts besides key versions: each lease, and each frame of users, claims or other sections.
     others: u64,
     finished: bool,
 }
@@ -37,28 +36,28 @@ pub struct SnapshotDecoder {
 /// A verified part of a snapshot.
 #[derive(Clone, Debug, PartialEq)]
 pub enum SnapshotPart {
-    /// The first part.
+    /// The snapshot's metadata. It is always the first part.
     Header {
         /// The cluster that the store belongs to.
         cluster: ClusterId,
         /// The snapshot's index, term, revision and configuration.
         meta: SnapshotMeta,
-        /// The first revision that can be read. Version 1 has no history.
+        /// The store format and the oldest readable revision. `None` for version 1, which has no history.
         compacted: Option<HistoryStart>,
-        /// The number of keys to prepare for, or 0. Nothing verifies it.
+        /// The expected number of keys, or 0 if unknown. It is only a hint for reserving memory, and is not verified.
         keys: usize,
     },
-    /// Some items.
+    /// A batch of key versions.
     Items(Vec<KeyValue>),
-    /// Some leases.
+    /// A batch of leases.
     Leases(Vec<Lease>),
-    /// Some users and roles.
+    /// A batch of users and roles.
     Auth(AuthPart),
-    /// Some claims on the keys of locks.
+    /// A batch of lock claims.
     Claims(ClaimPart),
     /// Quotas, owners of leases, or the summary of the compacted deletes.
     Supplement(Supplement),
-    /// The last part.
+    /// The end of the snapshot. It is always the last part.
     Footer,
 }
 
@@ -69,14 +68,14 @@ pub struct SnapshotSummary {
     pub cluster: ClusterId,
     /// The snapshot's index, term, revision and configuration.
     pub meta: SnapshotMeta,
-    /// The number of items.
+    /// The number of key versions.
     pub items: u64,
 }
 
 /// Reads and verifies a whole snapshot file, and passes each item to `each`.
 ///
 /// # Errors
-/// Returns an error if the file is damaged or cannot be read. `each` may have received some items.
+/// Returns an error if the file is corrupt or cannot be read. `each` may already have received some items.
 pub fn read_snapshot(
     disk: &impl Disk,
     file: FileName,
@@ -92,7 +91,7 @@ pub fn read_snapshot(
 /// Reads and verifies a whole snapshot file, and passes each part to `each`.
 ///
 /// # Errors
-/// Returns an error if the file is damaged or cannot be read. `each` may have received some parts.
+/// Returns an error if the file is corrupt or cannot be read. `each` may already have received some parts.
 pub fn read_parts(
     disk: &impl Disk,
     file: FileName,
@@ -113,8 +112,7 @@ pub fn read_parts(
     }
 }
 
-/// Passes the intact parts of a snapshot to `each`, and skips damaged frames. Without the header,
-/// there are none. Returns the number of missing items, or `None` if the footer is lost.
+/// Passes the intact parts of a snapshot to `each`, and skips corrupt frames. If the header is corrupt, no part is passed. Returns the number of missing items, or `None` if the footer is lost.
 pub fn read_intact_parts(
     disk: &impl Disk,
     file: FileName,
@@ -124,7 +122,9 @@ pub fn read_intact_parts(
     let mut offset = 0;
     let mut chain = 0;
     let end = disk.len_bytes(file).ok()?;
+
     while offset < end {
+        // Frames start at block boundaries, so after a corrupt frame try each following block.
         let mut step_bytes = BLOCK_BYTES;
         let front = read_or_zeros(disk, file, offset, BLOCK_BYTES);
         if let Some((crc, len_bytes)) = decoder.frames.resume(&front, chain) {
@@ -145,14 +145,14 @@ pub fn read_intact_parts(
     None
 }
 
-/// Returns the version of the snapshot that begins with `front`, unless its header is damaged.
+/// Returns the version of the snapshot whose first bytes are `front`, or `None` if its header is corrupt.
 pub(in crate::storage) fn version_of(front: &[u8]) -> Option<u32> {
     let mut frames = FrameReader::new();
     frames.feed(Bytes::copy_from_slice(front));
     frames.next_frame().ok()??.payload.try_get_u32_le().ok()
 }
 
-/// Returns the store's format in the snapshot that begins with `front`, unless its header is damaged or cut.
+/// Returns the store format of the snapshot whose first bytes are `front`, or `None` if its header is corrupt or incomplete.
 #[must_use]
 pub fn snapshot_format(front: &[u8]) -> Option<Format> {
     let format = version_of(front)?.checked_sub(FIRST_VERSION)?;
@@ -195,7 +195,7 @@ impl SnapshotDecoder {
     /// Adds the next bytes of the file.
     ///
     /// # Panics
-    /// Panics if the parts of earlier bytes were not taken.
+    /// Panics if more than a maximum frame of earlier bytes is still buffered. Take all parts before feeding more.
     pub fn feed(&mut self, bytes: impl Into<Bytes>) {
         self.frames.feed(bytes.into());
     }
@@ -216,11 +216,10 @@ impl SnapshotDecoder {
         Ok(())
     }
 
-    /// Verifies the next frame after the header, and adds it undecoded to a snapshot of the same version. Returns a
-    /// piece of that, and whether it is the last one, or `None` if more bytes are needed.
+    /// Verifies the next frame, and copies it without decoding to `to`, which must encode the same snapshot version. The header must have been read already. Returns the resulting chunk of the new file and whether it is the last one, or `None` if more input is needed.
     ///
     /// # Errors
-    /// When the frame is damaged.
+    /// When the frame is corrupt.
     pub fn copy_part(
         &mut self,
         to: &mut SnapshotEncoder,
@@ -231,17 +230,21 @@ impl SnapshotDecoder {
     /// Returns the next part, or `None` if more bytes are needed.
     ///
     /// # Errors
-    /// Returns an error if the bytes are not a valid snapshot. The decoder is useless after that.
+    /// Returns an error if the bytes are not a valid snapshot. The decoder must not be used after that.
     pub fn next_part(&mut self) -> Result<Option<SnapshotPart>, SnapshotError> {
         if self.finished && self.frames.has_more() {
             return Err(SnapshotError::Trailing);
         }
+
         let number = self.frames.number();
         let Some(frame) = self.frames.next_frame()? else { return Ok(None) };
         let nonsense = SnapshotError::Content { number };
+
+        // The header must be the first frame, and must not occur again.
         if (frame.kind == FrameKind::Header) != self.header.is_none() {
             return Err(nonsense);
         }
+
         let part = match frame.kind {
             FrameKind::Header => self.read_header(frame, nonsense)?,
             FrameKind::Items => {
@@ -257,7 +260,7 @@ impl SnapshotDecoder {
                 SnapshotPart::Leases(leases)
             }
             FrameKind::Auth => {
-                // Decoding from a slice copies, so that no user keeps the frame in memory.
+                // Decode from a slice, which copies. Otherwise each stored user would keep the whole frame in memory.
                 let part = AuthPart::decode(&frame.payload[..]).map_err(|_| nonsense)?;
                 self.others += 1;
                 SnapshotPart::Auth(part)
@@ -280,8 +283,7 @@ impl SnapshotDecoder {
         Ok(Some(part))
     }
 
-    /// Verifies the checksums of the complete frames without decoding them, in place of
-    /// [`next_part`](SnapshotDecoder::next_part). Returns whether the bytes end with the footer.
+    /// Verifies the checksums of all complete frames without decoding them. Use it instead of [`next_part`](SnapshotDecoder::next_part). Returns whether the bytes so far end with the footer.
     pub(in crate::storage) fn skip_parts(&mut self) -> Result<bool, SnapshotError> {
         while let Some(frame) = self.frames.next_frame()? {
             self.finished = frame.kind == FrameKind::Footer;
@@ -314,6 +316,7 @@ impl SnapshotDecoder {
             return Err(SnapshotError::Version(version));
         }
         self.version = version;
+
         let mut number = || payload.try_get_u64_le().map_err(|_| nonsense);
         let cluster = ClusterId(number()?);
         let index = Index(number()?);
@@ -323,6 +326,7 @@ impl SnapshotDecoder {
             Format::FIRST => None,
             format => Some(HistoryStart { format, revision: Revision(number()?) }),
         };
+
         let configuration = Configuration::decode(payload).map_err(|_| nonsense)?;
         let meta = SnapshotMeta { index, term, revision, configuration };
         self.header = Some((cluster, meta.clone()));
@@ -373,7 +377,7 @@ fn read_leases(Frame { mut payload, count, .. }: Frame) -> Option<Vec<Lease>> {
     is_whole.then(|| (0..count).map(lease).collect())
 }
 
-/// Decodes the items of a frame of version 1.
+/// Decodes the items of a frame in snapshot version 1.
 fn read_first_items(frame: Frame) -> Option<Vec<KeyValue>> {
     let mut rest = frame.payload;
     let mut items = Vec::new();
@@ -387,7 +391,7 @@ fn read_first_items(frame: Frame) -> Option<Vec<KeyValue>> {
         }
         let key = rest.split_to(key_bytes);
         let value = rest.split_to(value_bytes);
-        // That version did not count writes.
+        // Version 1 stored only one revision per key and no write count, so treat each key as written once.
         let mod_revision = revision;
         let create_revision = revision;
         let version = 1;

@@ -1,4 +1,4 @@
-//! Encodes items into the frames of a snapshot.
+//! Encodes a store's key versions, leases, users and other state into the frames of a snapshot file.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;
@@ -13,23 +13,21 @@ use crate::types::{
     SnapshotMeta, Supplement,
 };
 
-/// Encodes a snapshot, one frame at a time. The returned pieces, in order, are the file. Each piece
-/// has whole blocks.
+/// Encodes a snapshot, one frame at a time. The returned chunks, concatenated in order, form the file. Each chunk consists of whole 4 KiB blocks.
 #[derive(Debug)]
 pub struct SnapshotEncoder {
     version: u32,
     frames: FrameWriter,
-    /// The header, until the first piece is returned.
+    /// The encoded header frame, until it is returned as part of the first chunk.
     header: Option<Bytes>,
-    /// The open frame of items, and their number.
+    /// The frame to which items are currently being added.
     frame: BytesMut,
     count: u32,
     items: u64,
 }
 
 impl SnapshotEncoder {
-    /// Begins a snapshot of `cluster`'s keys at `meta.index`. Without a `compacted` revision, it
-    /// has version 1.
+    /// Begins a snapshot of `cluster`'s store at `meta.index`. If `compacted` is `None`, the snapshot has version 1, which has no history.
     #[must_use]
     pub fn new(
         cluster: ClusterId,
@@ -39,7 +37,7 @@ impl SnapshotEncoder {
         SnapshotEncoder::with_keys(cluster, meta, compacted, 0)
     }
 
-    /// Does the same, and tells the reader how many keys to prepare for.
+    /// Begins a snapshot like [`new`](SnapshotEncoder::new), and records the number of keys in the header so that a reader can reserve memory.
     #[must_use]
     pub fn with_keys(
         cluster: ClusterId,
@@ -48,6 +46,7 @@ impl SnapshotEncoder {
         keys: usize,
     ) -> SnapshotEncoder {
         let version = FIRST_VERSION + compacted.map_or(0, |start| u32::from(start.format.0));
+
         let mut header = BytesMut::new();
         header.put_u32_le(version);
         header.put_u64_le(cluster.0);
@@ -58,17 +57,19 @@ impl SnapshotEncoder {
             header.put_u64_le(compacted.revision.0);
         }
         meta.configuration.encode(&mut header);
+
         let mut frames = FrameWriter::new();
         let header = Some(frames.write(FrameKind::Header, keys.try_into().unwrap_or(0), &header));
         SnapshotEncoder { version, frames, header, frame: open_frame(0), count: 0, items: 0 }
     }
 
-    /// Adds an item. Returns a piece of the file about every 256 KiB.
+    /// Adds a key version. Returns a chunk of the file about every 256 KiB.
     #[must_use]
     pub fn push(&mut self, item: &KeyValue) -> Option<Bytes> {
         let KeyValue { key, value, mod_revision, .. } = item;
         let within = (1..=MAX_KEY_BYTES).contains(&key.len()) && value.len() <= MAX_TXN_BYTES;
         assert!(within, "an item outside the limits is in the store");
+
         if self.version == FIRST_VERSION {
             self.frame.put_u16_le(key.len() as u16);
             self.frame.put_u32_le(value.len() as u32);
@@ -78,17 +79,19 @@ impl SnapshotEncoder {
         } else {
             item.encode_length_delimited(&mut self.frame).expect("the buffer grows");
         }
+
         self.count += 1;
         self.items += 1;
         if self.frame.len() < FRAME_HEADER_BYTES + FULL_PAYLOAD_BYTES {
             return None;
         }
-        // The last item of a frame takes it beyond the full size.
+
+        // Reserve an eighth more for the next frame, because its last item will take it beyond the nominal size.
         let frame = self.close_frame(FULL_PAYLOAD_BYTES / 8 * 9);
         Some(self.piece(frame))
     }
 
-    /// Adds up to 65,536 leases. Returns a piece of the file if there are any.
+    /// Adds up to 65,536 leases. Returns a chunk of the file, or `None` if `leases` is empty.
     #[must_use]
     pub fn push_leases(&mut self, leases: &[Lease]) -> Option<Bytes> {
         if leases.is_empty() {
@@ -101,7 +104,7 @@ impl SnapshotEncoder {
         Some(self.piece(frame))
     }
 
-    /// Adds users and roles. Returns a piece of the file.
+    /// Adds users and roles. Returns a chunk of the file.
     #[must_use]
     pub fn push_auth(&mut self, part: &AuthPart) -> Bytes {
         self.items += 1;
@@ -109,14 +112,14 @@ impl SnapshotEncoder {
         self.piece(frame)
     }
 
-    /// Adds claims, after all items. Returns a piece of the file.
+    /// Adds lock claims, which must follow all key versions. Returns a chunk of the file.
     #[must_use]
     pub fn push_claims(&mut self, part: &ClaimPart) -> Bytes {
         self.items += 1;
         self.after_items(FrameKind::Claims, 1, &part.encode_to_vec())
     }
 
-    /// Adds a supplement. Returns a piece of the file, unless its version has no supplements.
+    /// Adds a section, and returns a chunk of the file. Returns `None` and drops the section if this snapshot version predates sections.
     #[must_use]
     pub fn push_supplement(&mut self, part: &Supplement) -> Option<Bytes> {
         if self.version < FIRST_VERSION + u32::from(Format::SHARED.0) {
@@ -126,32 +129,33 @@ impl SnapshotEncoder {
         Some(self.after_items(FrameKind::Supplement, 1, &part.to_bytes()))
     }
 
-    /// Adds a frame of another snapshot. Returns a piece of the file.
+    /// Adds a frame that was read from another snapshot. Returns a chunk of the file.
     pub(super) fn push_frame(&mut self, frame: &Frame) -> Bytes {
         let frame = self.frames.write(frame.kind, frame.count, &frame.payload);
         self.piece(frame)
     }
 
-    /// Returns the last piece of the file.
+    /// Adds the footer, and returns the last chunk of the file.
     #[must_use]
     pub fn finish(mut self) -> Bytes {
         self.after_items(FrameKind::Footer, 0, &self.items.to_le_bytes())
     }
 
-    /// Returns a piece with the remaining items and a further frame.
+    /// Closes the current frame of items, if it has any, and writes another frame after it. Returns both as one chunk.
     fn after_items(&mut self, kind: FrameKind, count: u32, payload: &[u8]) -> Bytes {
         let items = if self.count > 0 { self.close_frame(0) } else { Bytes::new() };
         let frame = self.frames.write(kind, count, payload);
         [self.piece(items), frame].concat().into()
     }
 
-    /// Returns the frame of items, and opens one with capacity for `next_bytes`.
+    /// Closes and returns the current frame of items, and opens a new one with capacity for `next_bytes`.
     fn close_frame(&mut self, next_bytes: usize) -> Bytes {
+        debug_assert!(self.count > 0, "a frame of items is never empty");
         let frame = std::mem::replace(&mut self.frame, open_frame(next_bytes));
         self.frames.close(FrameKind::Items as u32, std::mem::take(&mut self.count), frame)
     }
 
-    /// Puts the header before the first frame.
+    /// Returns `frame`, preceded by the header frame if that has not been returned yet.
     fn piece(&mut self, frame: Bytes) -> Bytes {
         match self.header.take() {
             Some(header) => [header, frame].concat().into(),

@@ -1,4 +1,4 @@
-//! Reads and writes the checksummed frames of a snapshot. The parent module shows their layout.
+//! Reads and writes the checksummed frames that a snapshot file consists of. The parent module shows their layout.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -7,9 +7,9 @@ use crate::aligned::aligned;
 use crate::storage::op::BLOCK_BYTES;
 use crate::types::{MAX_KEY_BYTES, MAX_TXN_BYTES};
 
-/// The maximum size of a frame, zeros included. It bounds the buffers of readers.
+/// The maximum size of a frame, including its zero padding. It bounds the buffers of readers.
 pub const MAX_FRAME_BYTES: usize = 9 << 20;
-/// The same for the first frame.
+/// The maximum size of a snapshot's first frame, the header.
 pub(in crate::storage) const MAX_HEADER_BYTES: usize = 2 << 20;
 
 /// The payload size at which a frame of items is closed.
@@ -43,24 +43,24 @@ pub(super) enum FrameKind {
 #[derive(Debug)]
 pub(super) struct Frame {
     pub(super) kind: FrameKind,
-    /// The number of items in a frame of items, and of keys in the header.
+    /// The number of items or leases in the frame. In the header frame, the number of keys in the snapshot.
     pub(super) count: u32,
     pub(super) payload: Bytes,
 }
 
-/// Writes frames one after another.
+/// Encodes consecutive frames. It numbers them, and chains each checksum to the previous one.
 #[derive(Debug)]
 pub(super) struct FrameWriter {
     number: u32,
     chain: u32,
 }
 
-/// Reads frames from bytes that arrive in pieces.
+/// Reads and verifies frames from bytes that arrive in chunks.
 #[derive(Debug)]
 pub(super) struct FrameReader {
-    /// The start of a frame that spans pieces. Only such frames are copied.
+    /// The start of a frame that spans several chunks. Only such frames are copied.
     buffer: BytesMut,
-    /// The bytes after those. Empty after [`next_frame`](FrameReader::next_frame) has returned `None`.
+    /// The unread bytes that follow `buffer`. Empty after [`next_frame`](FrameReader::next_frame) has returned `None`.
     piece: Bytes,
     number: u32,
     chain: u32,
@@ -75,24 +75,27 @@ impl FrameWriter {
         self.write_raw(kind as u32, count, payload)
     }
 
-    /// Writes a frame. Tests also write frames of unknown kinds with it.
+    /// Encodes a frame whose kind is given as a number, so that tests can also write unknown kinds.
     pub(super) fn write_raw(&mut self, kind: u32, count: u32, payload: &[u8]) -> Bytes {
         let mut frame = open_frame(payload.len());
         frame.put_slice(payload);
         self.close(kind, count, frame)
     }
 
-    /// Completes an [open](open_frame) frame, to which its payload was appended.
+    /// Fills in the header, checksum and padding of a frame from [`open_frame`] whose payload has been appended.
     pub(super) fn close(&mut self, kind: u32, count: u32, mut frame: BytesMut) -> Bytes {
+        debug_assert!(frame.len() >= FRAME_HEADER_BYTES, "an open frame starts with a blank header");
         let len = frame.len();
         let padded = len.next_multiple_of(BLOCK_BYTES);
         assert!(padded <= MAX_FRAME_BYTES, "a frame of {padded} bytes is over the limit");
+
         let mut header = &mut frame[4..FRAME_HEADER_BYTES];
         for number in [MAGIC, kind, self.number, (len - FRAME_HEADER_BYTES) as u32, count] {
             header.put_u32_le(number);
         }
         self.chain = chained(self.chain, &frame[4..]);
         frame[0..4].copy_from_slice(&self.chain.to_le_bytes());
+
         frame.put_bytes(0, padded - len);
         self.number = self.number.checked_add(1).expect("a snapshot has fewer than 2^32 frames");
         frame.freeze()
@@ -104,8 +107,7 @@ impl FrameReader {
         FrameReader { buffer: BytesMut::new(), piece: Bytes::new(), number: 0, chain: 0 }
     }
 
-    /// Continues at the frame that seems to begin with `front`, after one with the checksum `chain`.
-    /// Returns its checksum and its size, which are not verified yet.
+    /// Resets the reader to continue at a frame whose first bytes are `front`, for salvaging a corrupt file. `chain` is the checksum of the previous frame. Returns the frame's stored checksum and its size, both unverified, or `None` if `front` is not a frame header.
     pub(super) fn resume(&mut self, front: &[u8], chain: u32) -> Option<(u32, usize)> {
         let header = front.first_chunk::<FRAME_HEADER_BYTES>()?;
         let u32_at = |at: usize| u32::from_le_bytes(*header[at..].first_chunk().expect("inside"));
@@ -119,7 +121,7 @@ impl FrameReader {
         self.number
     }
 
-    /// Returns whether there are bytes of another frame.
+    /// Returns whether any unread bytes remain.
     pub(super) fn has_more(&self) -> bool {
         !self.buffer.is_empty() || !self.piece.is_empty()
     }
@@ -129,7 +131,7 @@ impl FrameReader {
         assert!(self.buffer.len() <= MAX_FRAME_BYTES, "take the parts before feeding more");
     }
 
-    /// Returns the next `len` bytes, once they have arrived.
+    /// Returns the next `len` bytes without consuming them, or `None` if they have not all arrived.
     fn front(&mut self, len: usize) -> Option<&[u8]> {
         if self.buffer.is_empty() && self.piece.len() >= len {
             return Some(&self.piece[..len]);
@@ -146,6 +148,7 @@ impl FrameReader {
         let header =
             self.front(FRAME_HEADER_BYTES).and_then(|it| it.first_chunk::<FRAME_HEADER_BYTES>());
         let Some(&header) = header else { return Ok(None) };
+
         let u32_at = |at: usize| u32::from_le_bytes(*header[at..].first_chunk().expect("inside"));
         let crc = u32_at(0);
         let kind = u32_at(8);
@@ -155,6 +158,7 @@ impl FrameReader {
         if u32_at(4) != MAGIC || u32_at(12) != self.number || padded > MAX_FRAME_BYTES {
             return Err(damaged);
         }
+
         if self.front(padded).is_none() {
             return Ok(None);
         }
@@ -162,10 +166,12 @@ impl FrameReader {
             true => self.piece.split_to(padded),
             false => self.buffer.split_to(padded).freeze(),
         };
+
         let zeros = frame[len..].iter().all(|byte| *byte == 0);
         if crc != chained(self.chain, &frame[4..len]) || !zeros {
             return Err(damaged);
         }
+
         let kind = match kind {
             1 => FrameKind::Header,
             2 => FrameKind::Items,
@@ -176,14 +182,14 @@ impl FrameReader {
             7 => FrameKind::Supplement,
             _ => return Err(SnapshotError::Content { number: self.number }),
         };
+
         self.chain = crc;
         self.number = self.number.checked_add(1).ok_or(damaged)?;
         Ok(Some(Frame { kind, count, payload: frame.slice(FRAME_HEADER_BYTES..len) }))
     }
 }
 
-/// Returns a frame with a blank header, and capacity for a payload of this size. It is aligned, so that it needs no
-/// copy on its way to the disk unless it outgrows that.
+/// Returns a frame with a blank header and capacity for a payload of this size. The buffer is aligned for direct I/O, so it is written to disk without a copy unless it outgrows that capacity.
 pub(super) fn open_frame(payload_bytes: usize) -> BytesMut {
     let padded = (FRAME_HEADER_BYTES + payload_bytes).next_multiple_of(BLOCK_BYTES);
     let mut frame = aligned(padded);

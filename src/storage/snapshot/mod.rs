@@ -1,7 +1,6 @@
-//! Stores all keys at one index in a file that is written once and sent to peers unchanged.
+//! Defines the snapshot file, which holds the whole store at one log index. It is written once, and sent to peers unchanged.
 //!
-//! A snapshot is a sequence of frames, each padded with zeros to whole blocks of 4 KiB: one header,
-//! any number of frames of users, of leases, of items, of claims and of supplements, and one footer.
+//! A snapshot is a sequence of frames, each padded with zeros to whole blocks of 4 KiB: one header, any number of frames of users, leases, items (key versions), lock claims and other sections, and one footer.
 //!
 //! ```text
 //!  0        4       8      12       16       20      24
@@ -37,9 +36,7 @@
 //!                      u16        u32         u64
 //! ```
 //!
-//! The version is one more than the [`Format`](crate::types::Format) of the store. Version 2 has no
-//! leases and no users. Version 3 has no claims, no roster in its configuration, and no value above 1.5 MiB.
-//! Versions 4 and 5 have no supplements.
+//! The snapshot version is one more than the [`Format`](crate::types::Format) of the store. Version 2 has no leases and no users. Version 3 has no claims, no member list in its configuration, and no value above 1.5 MiB. Versions 4 and 5 have no frames of kind 7.
 //!
 //! `number` counts the frames from 0. `crc32` covers a frame from byte 4 to its payload's end and
 //! begins with the checksum of the frame before (the first one with 0). So each checksum covers all
@@ -63,20 +60,20 @@ pub use self::encoder::SnapshotEncoder;
 pub use self::frame::MAX_FRAME_BYTES;
 pub(super) use self::frame::MAX_HEADER_BYTES;
 
-/// Single keys, without history.
+/// The first snapshot version, which stores only the current value of each key.
 const FIRST_VERSION: u32 = 1;
-/// The latest version. Each format of the log has its own.
+/// The latest snapshot version. Each store format has its own.
 pub const VERSION: u32 = FIRST_VERSION + crate::types::Format::LATEST.0 as u32;
 
 /// The size of an item's header in version 1.
 const ITEM_HEADER_BYTES: usize = 14;
-/// The most bytes of an item in version 2, without key and value.
+/// The maximum encoded size of an item, excluding its key and value, from version 2 on.
 const MAX_FIELD_BYTES: usize = 64;
 
 /// The reason why bytes are not a valid snapshot.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum SnapshotError {
-    /// A frame is damaged, out of order, or from another snapshot.
+    /// A frame is corrupt, out of order, or from another snapshot.
     #[error("frame {number} is damaged")]
     Frame {
         /// The number of the expected frame, from 0.
@@ -103,9 +100,9 @@ pub enum SnapshotError {
     /// The footer states a wrong number of items.
     #[error("the snapshot's footer states {said} items, but there are {found}")]
     Count {
-        /// The number in the footer.
+        /// The number of items according to the footer.
         said: u64,
-        /// The number in the frames.
+        /// The number of items that the frames contain.
         found: u64,
     },
 }
@@ -119,7 +116,7 @@ pub enum SnapshotWriteError {
     /// The bytes would leave a gap or overlap.
     #[error("got snapshot bytes at offset {offset}, expected offset {expected}")]
     Misplaced {
-        /// The offset of the bytes.
+        /// The offset at which the caller tried to write.
         offset: u64,
         /// The current end of the snapshot.
         expected: u64,
@@ -127,7 +124,7 @@ pub enum SnapshotWriteError {
     /// The bytes are not whole blocks.
     #[error("{len_bytes} bytes of a snapshot are not whole blocks of 4096")]
     Unaligned {
-        /// The number of bytes.
+        /// The length of the rejected bytes.
         len_bytes: usize,
     },
 }
@@ -186,7 +183,7 @@ mod tests {
         file
     }
 
-    /// Decodes a file that arrives in pieces of `piece_bytes`.
+    /// Decodes a file that arrives in chunks of `piece_bytes`.
     fn decode(file: &[u8], piece_bytes: usize) -> Result<(SnapshotSummary, Items), SnapshotError> {
         let mut decoder = SnapshotDecoder::new();
         let mut items = Items::new();
@@ -278,7 +275,7 @@ mod tests {
         other_items[0].lease = 1;
         let mut mixed = encode(&other_items);
         assert_eq!(mixed.len(), ours.len());
-        // The last frames hold the same items in the same place, but follow other frames.
+        // The last frames of both files hold the same items at the same offset. Only the checksum chain from the earlier frames differs.
         let from = ours.len() - BLOCK_BYTES;
         mixed[from..].copy_from_slice(&ours[from..]);
         assert_matches!(decode(&mixed, 1 << 16), Err(SnapshotError::Frame { .. }));

@@ -1,5 +1,4 @@
-//! Checks that recovery reports damage. No bad sector, lost write or missing file may shorten the
-//! log without an error, except at its end while that has no mark.
+//! Checks that recovery reports corruption. A bad sector, a lost write or a missing file must never shorten the log without an error. The only exception is the end of the log, as long as the end mark does not cover it.
 
 use std::assert_matches;
 
@@ -11,13 +10,12 @@ use crate::storage::{
 };
 use crate::types::{ClusterId, Index, NodeId};
 
-/// Recovers from a damaged disk.
+/// Runs recovery on a disk that may be corrupt.
 fn recovered(disk: &CrashDisk) -> Result<Recovered, RecoveryError> {
     Storage::recover(disk, SEGMENT_BYTES).map(|found| found.expect("there is an identity"))
 }
 
-/// Returns a server after its whole history and some more appends, and all its segments. The last
-/// block of its log holds one entry.
+/// Returns a server that has run the whole test history and some more appends, and the names of its segments. The last block of its log holds one entry.
 fn whole() -> (Server, Vec<FileName>) {
     let Ok(mut server) = live_through(1, u64::MAX) else { panic!("no crash was planned") };
     for size in [9000, 10, 3000, 9000, 3000, 10, 15_000, 100, 9000, 3000] {
@@ -46,7 +44,7 @@ fn a_damaged_sector_is_an_error_or_no_loss_except_in_the_last_block() {
                     Err(error) => assert!(error.to_string().contains(&file.to_string())),
                     Ok(found) if found.entries == tail => {}
                     Ok(found) => {
-                        // This damage looks like a torn write.
+                        // Corruption in the last block is indistinguishable from a torn write, so that block is dropped.
                         assert_eq!(found.entries, tail[..tail.len() - 1]);
                         forgiven.push(sector / 8);
                     }
@@ -94,7 +92,7 @@ fn a_missing_file_is_named_unless_nothing_is_lost_with_it() {
         disk.lose(file);
         match recovered(&disk) {
             Err(error) => assert!(error.to_string().contains("missing"), "{error}"),
-            // No other file shows that the newest segment existed.
+            // Without an end mark, no other file shows that the newest segment existed, so its loss goes undetected.
             Ok(found) if Some(&file) == segments.last() => {
                 let shorter = found.entries.len();
                 assert_eq!(found.entries, server.model.tail()[..shorter]);

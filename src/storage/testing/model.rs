@@ -7,7 +7,7 @@ use crate::types::{Entry, HardState};
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Model {
     pub(super) hard_state: HardState,
-    /// Index and term; 0 and 0 for none.
+    /// The index and term of the newest snapshot, or `(0, 0)` if there is none.
     pub(super) snapshot: (u64, u64),
     /// The index before the first entry of `log`.
     pub(super) base: u64,
@@ -34,7 +34,7 @@ impl Model {
         self.log.extend_from_slice(entries);
     }
 
-    /// Restarts the log after the snapshot if the two don't join, as recovery does.
+    /// Restarts the log after the snapshot if the log ends before it or conflicts with it, as recovery does.
     pub(super) fn settle(&mut self) {
         let (index, term) = self.snapshot;
         if index > self.base && self.term_at(index) != Some(term) {

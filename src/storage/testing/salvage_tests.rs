@@ -1,4 +1,4 @@
-//! Salvages directories with each kind of damage.
+//! Tests what salvage saves from data directories with each kind of corruption.
 
 use std::assert_matches;
 use std::io;
@@ -11,13 +11,12 @@ use crate::storage::{
 };
 use crate::types::Index;
 
-/// Has the entries 4 to 6.
+/// The middle segment of the test log, which holds the entries 4 to 6.
 const MIDDLE: FileName = FileName::Segment(SegmentId(2));
 /// An offset in the second entry of a segment.
 const SECOND_ENTRY: usize = 13_000;
 
-/// Returns a directory with nine entries, three a segment, and snapshots with three frames of one
-/// version each.
+/// Returns a directory with nine entries, three per segment, and a snapshot at each of the given indexes. Each snapshot has three frames with one key version each.
 fn directory(snapshots: &[u64]) -> (CrashDisk, Storage) {
     let (mut storage, mut ops) = Storage::create(IDENTITY, SEGMENT_BYTES);
     ops.extend((1..=9).flat_map(|index| storage.append(None, &[entry(index, 1, 5000)])));
@@ -46,7 +45,7 @@ fn execute(disk: &mut CrashDisk, ops: &[DiskOp]) {
     }
 }
 
-/// Returns the index of the snapshot and of each entry that is saved, and what is missing.
+/// Salvages the disk. Returns the indexes of the saved snapshot and entries, and the findings about missing data.
 fn saved(disk: &impl Disk, skips_damage: bool) -> (Vec<u64>, Vec<Finding>) {
     let mut found = salvage(disk, skips_damage).expect("the format is known");
     assert_matches!(found.findings[0], Finding::Damage(_), "{:?}", found.findings);
@@ -104,7 +103,7 @@ fn entries_that_a_leader_replaced_are_not_saved() {
     assert_eq!(saved(&disk, true).1, []);
 }
 
-/// A disk that fails each read of one byte of a file.
+/// A disk on which every read that covers the given offset of the given file fails with the given error.
 struct Failing(CrashDisk, FileName, u64, io::ErrorKind);
 
 impl Disk for Failing {

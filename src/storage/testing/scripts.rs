@@ -1,7 +1,6 @@
-//! Runs the golden scripts. Each script shows one behaviour of a server's data directory.
+//! Runs the golden scripts in `testscripts/`. Each script shows one behaviour of a server's data directory.
 //!
-//! A command prints its disk ops, one a line. `crash` interrupts the ops of the next command.
-//! `restart` prints the recovered state and the repairs.
+//! A command prints its disk operations, one per line. `crash` interrupts the operations of the next command. `restart` prints the recovered state and the repairs.
 
 use std::error::Error;
 use std::fmt::Write as _;
@@ -39,7 +38,7 @@ struct Crash {
     sectors: usize,
 }
 
-/// The commands of a script. Sizes are those of values, in bytes, separated by commas.
+/// The commands of a script. `sizes` lists the value size of each entry in bytes, separated by commas.
 #[derive(goldenscript::Command)]
 enum Command {
     /// Starts a new server. A segment has this many blocks of 4096 bytes, including its header. The
@@ -70,9 +69,9 @@ enum Command {
     Truncate(u64),
     /// Creates a spare if the log will soon need one.
     Spare,
-    /// Marks the end of the log.
+    /// Writes the end mark, which records the log's last durable block.
     Mark,
-    /// Marks that the log has lost this entry.
+    /// Writes an end mark which records that the log has lost this entry.
     MarkLoss(u64),
     /// Makes the next command crash after some ops, in the middle of a write.
     Crash {
@@ -85,7 +84,7 @@ enum Command {
     Damage { file: String, offset: usize },
     /// Undoes the last durable write at this offset, as if the disk had lost it.
     Revert { file: String, offset: u64 },
-    /// Removes a file, as damage does.
+    /// Removes a file durably, to simulate its loss.
     Lose(String),
     /// Stops the server and recovers it.
     Restart,

@@ -10,13 +10,13 @@ use crate::storage::op::{DiskOp, FileName, SnapshotSource};
 use crate::storage::{CrashDisk, Recovered, SnapshotEncoder, Storage, read_snapshot};
 use crate::types::{Entry, HardState, Index, NodeId, Term};
 
-/// An event in a server's life.
+/// A change that a test applies to a server's storage.
 #[derive(Clone, Debug)]
 pub(super) enum Event {
     Vote {
         term: u64,
     },
-    /// Entries from `first` on, with values of these sizes.
+    /// Appends entries from index `first` on, with values of these sizes.
     Append {
         first: u64,
         term: u64,
@@ -39,7 +39,7 @@ pub(super) enum Event {
     Join,
 }
 
-/// Ops, and the states that a crash during them may leave. The last one is that after all ops.
+/// The disk operations of one event, and the states that a crash during them may leave. The last state is the one after all operations.
 struct Step {
     ops: Vec<DiskOp>,
     states: Vec<Model>,
@@ -107,7 +107,7 @@ impl Server {
         }
     }
 
-    /// Marks the end of the log, without a crash.
+    /// Writes the end mark, which records the log's last durable block. This never crashes.
     pub(super) fn mark(&mut self) {
         self.storage.log_written();
         self.storage.mark().iter().for_each(|op| self.disk.execute(op));

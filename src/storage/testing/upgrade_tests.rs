@@ -1,4 +1,4 @@
-//! Checks that a log shows which releases may open it.
+//! Checks that segment versions keep earlier releases from opening a log with a format upgrade that they do not support.
 
 use std::assert_matches;
 

@@ -1,4 +1,4 @@
-//! Encodes a block of the log: a header that binds it to its position, and the leader's records.
+//! Encodes a block, the unit in which the log is written: a header that ties the block to its position, followed by entry records as the leader encoded them.
 //!
 //! ```text
 //!  0       4      8          16           24       28     32
@@ -11,14 +11,9 @@
 //! A block begins at the next multiple of [`ALIGN_BYTES`] after the one before it. It need not be
 //! aligned to the disk's own blocks of 4 KiB.
 //!
-//! Each record carries the leader's checksum, which is also correct in a stale copy of the record.
-//! So the header binds the records: `tags` is a checksum over the first eight bytes of each record
-//! (its own checksum and its length), and `crc32` covers the [`Place`] of the block and the header
-//! from byte 4 on. A block is not sound if it was written by another server, for another segment or
-//! offset, or with other records. The server's id keeps a client's value from passing for a header.
+//! Each record carries the leader's checksum, but that checksum is also correct in a stale copy of the record. The header therefore ties the records to this block. `tags` is a checksum over the first eight bytes of each record (its own checksum and its length), and `crc32` covers the block's [`Place`] and the header from byte 4 on. A block is thus invalid if it was written by another server, for another segment or offset, or with other records. Including the node id also keeps a client from crafting a value that recovery would take for a block header.
 //!
-//! A *restart* block holds no records. It says that the log continues after `base index`, because a
-//! snapshot covers everything before.
+//! A *restart* block holds no records. It states that the log continues after `base index`, because a snapshot covers everything before.
 //!
 //! Header and alignment add at most 39 bytes to the records of a block.
 
@@ -31,7 +26,7 @@ use crate::types::{Entry, Index, MAX_ENTRY_BYTES, NodeId};
 /// The size of a block's header.
 pub(super) const HEADER_BYTES: usize = 32;
 
-/// The alignment of blocks. It limits the offsets at which recovery looks for them.
+/// The alignment of blocks within a segment. Recovery searches for blocks only at multiples of it.
 pub(super) const ALIGN_BYTES: usize = 8;
 
 /// The size of the largest block. It fits any one entry, and bounds the buffer of a write.
@@ -39,7 +34,7 @@ pub(super) const MAX_BLOCK_BYTES: usize = MAX_ENTRY_BYTES + BLOCK_BYTES;
 
 pub(super) const ENTRIES: u32 = 0x6e65_6b6d; // "mken"
 pub(super) const RESTART: u32 = 0x6572_6b6d; // "mkre"
-/// The bytes of a record that the tags cover: its checksum and its length.
+/// The number of leading bytes of each record that the header's `tags` checksum covers: the record's own checksum and its length.
 const TAG_BYTES: usize = 8;
 
 /// The position of a block, which is unique among all servers and segments.
@@ -51,21 +46,22 @@ pub(super) struct Place {
     pub(super) offset: u64,
 }
 
-/// A header whose checksum is correct.
+/// A decoded block header whose checksum is correct.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct BlockHeader {
-    /// The number of the block. Numbers are consecutive across segments.
+    /// The sequence number of the block. These numbers are consecutive across segments.
     pub(super) sequence: u64,
     /// The index before the first record, or the snapshot's index for a restart.
     pub(super) base: Index,
     /// The size of the header, which depends on the version of the segment.
     pub(super) header_bytes: usize,
     pub(super) length_bytes: u32,
+    /// A checksum over the first bytes of each record, which ties the records to this header.
     pub(super) tags: u32,
     pub(super) kind: u32,
 }
 
-/// The content of a sound block.
+/// The content of a valid block.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Content {
     /// Entries after `base`. They replace all existing entries after `base`.
@@ -91,6 +87,7 @@ pub(super) fn encode_entries(place: Place, sequence: u64, entries: &[Entry]) -> 
     let base = entries.first().expect("a block of entries has one").index().prev();
     let records: Vec<Bytes> = entries.iter().map(|entry| entry.record().clone()).collect();
     let length: usize = records.iter().map(Bytes::len).sum();
+    debug_assert!(HEADER_BYTES + length <= MAX_BLOCK_BYTES, "the entries fit into one block");
     let header = BlockHeader {
         sequence,
         base,
@@ -123,17 +120,17 @@ impl BlockHeader {
         header.freeze()
     }
 
-    /// Decodes the header at the start of `bytes`. Returns `None` unless it is sound at `place`.
+    /// Decodes the header at the start of `bytes`. Returns `None` unless it is valid and was written for `place`.
     pub(super) fn decode(place: Place, bytes: &[u8]) -> Option<BlockHeader> {
         let header = bytes.first_chunk::<HEADER_BYTES>()?;
         let u32_at = |at: usize| u32::from_le_bytes(*header[at..].first_chunk().expect("inside"));
         let u64_at = |at: usize| u64::from_le_bytes(*header[at..].first_chunk().expect("inside"));
-        // Check the kind first, which is cheap: recovery tries every aligned offset of the free
-        // space.
+        // Check the kind before the checksum, because it is cheaper and recovery tries every aligned offset of the free space.
         let kind = u32_at(4);
         if ![ENTRIES, RESTART].contains(&kind) || u32_at(0) != checksum(place, &header[4..]) {
             return None;
         }
+
         let sequence = u64_at(8);
         let base = Index(u64_at(16));
         let length_bytes = u32_at(24);
@@ -146,7 +143,7 @@ impl BlockHeader {
         self.header_bytes + self.length_bytes as usize
     }
 
-    /// Decodes the records after the header. Returns `None` unless all are as they were written.
+    /// Decodes the records after the header. Returns `None` if any of them is corrupt or does not belong to this block.
     pub(super) fn content(&self, block: &Bytes) -> Option<Content> {
         let end = self.len_bytes();
         if self.kind == RESTART && self.length_bytes == 0 {
@@ -155,6 +152,7 @@ impl BlockHeader {
         if self.kind != ENTRIES || block.len() < end {
             return None;
         }
+
         let mut rest = block.slice(self.header_bytes..end);
         let mut entries = Vec::new();
         let mut index = self.base;
@@ -166,6 +164,7 @@ impl BlockHeader {
             }
             entries.push(entry);
         }
+
         let tags = tags(entries.iter().map(Entry::record));
         (tags == self.tags).then_some(Content::Entries(entries))
     }

@@ -1,12 +1,11 @@
-//! Finds entries in the segments, and reads them while the log goes on.
+//! Maps log indexes to byte ranges in the segments, so that old entries can be read from disk while the log is being appended to.
 //!
 //! ```text
 //!   wal-07  | 1-40 | 41-55 | 56-70 | 68-80 | 81-92 |      68-80 replaced 68-70
 //!           '-- extent from 1 -----+-- from 68 ----'
 //! ```
 //!
-//! An extent is a run of blocks in one segment, in which no block replaces entries. The next extent
-//! says where its valid entries end.
+//! An extent is a run of blocks in one segment, in which no block replaces earlier entries. Its valid entries end where those of the next extent begin.
 
 use std::collections::VecDeque;
 
@@ -18,17 +17,17 @@ use super::replay::{align, decode_header};
 use crate::storage::op::FileName;
 use crate::types::{Entry, Index};
 
-/// The least number of extents in a full segment. An extent is read at once.
+/// An extent stops growing at this fraction of a segment. That bounds the size of a read, because an extent is read as a whole.
 const PER_SEGMENT: u64 = 32;
 
-/// The extents of a log, by rising index.
+/// The extents of a log, in ascending order of their entries' indexes.
 #[derive(Debug, Default)]
 pub(super) struct Extents(VecDeque<Extent>);
 
-/// A part of a segment, and the entries that are wanted of it.
+/// A byte range of a segment, and the range of log entries to take from it.
 #[derive(Clone, Copy, Debug)]
 pub struct Extent {
-    /// The place of the first block.
+    /// The position of the first block.
     pub(super) place: Place,
     /// The version of the segment.
     pub(super) version: u32,
@@ -39,7 +38,7 @@ pub struct Extent {
 }
 
 impl Extents {
-    /// Adds a block of a segment of `file_bytes`. It replaces the entries from its first one on.
+    /// Adds a block, which replaces all entries from its first index on. `file_bytes` is the size of its segment. The block is merged into the last extent if it directly follows it and that extent is still small.
     pub(super) fn push(&mut self, block: Extent, file_bytes: u64) {
         while self.0.pop_back_if(|extent| extent.first >= block.first).is_some() {}
         if let Some(before) = self.0.back_mut() {
@@ -60,7 +59,7 @@ impl Extents {
         while self.0.pop_front_if(|extent| extent.place.segment < first_kept).is_some() {}
     }
 
-    /// Returns the extent that has the entries from `first` on.
+    /// Returns the extent that contains the entry at `first`, narrowed to start at that entry.
     pub(super) fn find(&self, first: Index) -> Option<Extent> {
         let extent = self.0.get(self.0.partition_point(|extent| extent.last < first))?;
         (extent.first <= first).then_some(Extent { first, ..*extent })
@@ -90,8 +89,7 @@ impl Extent {
         (self.end_bytes - self.place.offset) as usize
     }
 
-    /// Returns the wanted entries in the bytes that were read, up to the first block that is not
-    /// sound. That one may be damaged or not written yet, or its file may be another segment now.
+    /// Decodes the extent's entries from the bytes that were read, and stops at the first invalid block. Such a block may be corrupt or not written yet, or the file may have been reused for another segment.
     #[must_use]
     pub(in crate::storage) fn entries(&self, bytes: &Bytes) -> Vec<Entry> {
         let mut place = self.place;

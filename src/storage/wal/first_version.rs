@@ -1,4 +1,4 @@
-//! Reads the blocks of version 1 of the log, which is never written.
+//! Reads log blocks in layout version 1, which the first release wrote. This release never writes that layout.
 //!
 //! ```text
 //!  0       4       8         16         24       32           40       44     48      52     56
@@ -10,8 +10,7 @@
 //! Each block begins at a multiple of 4 KiB. `crc32` covers the server's id and the header from
 //! byte 4 on. The records and `tags` are those of [`block`](super::block).
 //!
-//! Nothing is converted. Recovery continues the log in a new segment with an ordinary roll, which
-//! is safe against a crash at any step. Snapshots retire the old segments as they do any other.
+//! Old segments are not converted. Recovery continues the log in a new segment, in the same crash-safe way as when a segment is full. Snapshots later retire the old segments like any others.
 
 use super::block::{BlockHeader, ENTRIES, Place, RESTART};
 use crate::types::{Index, NodeId};
@@ -21,7 +20,7 @@ pub(super) const VERSION: u32 = 1;
 const HEADER_BYTES: usize = 56;
 const MAGIC: u32 = 0x6c62_6b6d; // "mkbl"
 
-/// Decodes the header at the start of `bytes`. Returns `None` unless it is sound at `place`.
+/// Decodes the header at the start of `bytes`. Returns `None` unless it is valid and was written for `place`.
 pub(super) fn decode(place: Place, bytes: &[u8]) -> Option<BlockHeader> {
     let header = bytes.first_chunk::<HEADER_BYTES>()?;
     let u32_at = |at: usize| u32::from_le_bytes(*header[at..].first_chunk().expect("inside"));
@@ -73,7 +72,7 @@ mod tests {
         EntryBuilder::new(EntryKind::Noop, 0).seal(Index(index), Term(1))
     }
 
-    /// Encodes block number `index`, which has that entry.
+    /// Encodes a version 1 block with the sequence number `index`, which contains the entry at that index.
     fn block(segment: SegmentId, offset: usize, index: u64) -> Vec<u8> {
         let record = entry(index).record().clone();
         let mut header = MAGIC.to_le_bytes().to_vec();
@@ -86,7 +85,7 @@ mod tests {
         [&checksum(NODE, &header).to_le_bytes(), &header[..], &record].concat()
     }
 
-    /// Returns a log of version 1 with so many blocks in each segment.
+    /// Returns a disk with a version 1 log. `blocks` gives the number of blocks in each segment.
     fn old_log(blocks: &[usize]) -> CrashDisk {
         let mut disk = CrashDisk::default();
         let mut index = 1;

@@ -1,5 +1,4 @@
-//! Stores the log on disk in segments of blocks. It is appended to, verified at the start, read in
-//! [extents](extent), and truncated from the front.
+//! The write-ahead log: stores Raft's log on disk as segment files that consist of blocks. The log is appended to, verified at startup, read in [extents](extent), and truncated from the front.
 //!
 //! ```text
 //!  wal-07                            wal-08 (being written)                 spare-3
@@ -13,8 +12,7 @@
 //! Each block is durable before the next one is begun, so a crash can tear only the last one.
 //! Blocks have consecutive sequence numbers across segments.
 //!
-//! **Rewrite.** Blocks are packed: each begins where the one before it ends. The disk is written in
-//! units of 4 KiB, so the last unit is written again with the next block:
+//! **Rewrite.** Blocks are packed: each begins where the one before it ends. The disk is written in pages of 4 KiB, so a partly filled last page is written again together with the next block:
 //!
 //! ```text
 //!  append 1:  | blk 1 | zeros ................ |
@@ -31,22 +29,17 @@
 //! entries from that index on (Raft §5.3: a follower deletes entries that conflict with the
 //! leader's). Nothing is erased on disk. Replay applies the blocks in the same order.
 //!
-//! **Roll.** When a segment is full, a spare becomes the next one: it gets the new segment's
-//! header, is synced and renamed, and the directory is synced. So a file has a segment's name only
-//! if its header is durable, and a later segment proves that every block of this one was durable.
+//! **Roll.** When a segment is full, a preallocated *spare* file becomes the next one: it gets the new segment's header, is synced and renamed, and the directory is synced. A file thus has a segment's name only if its header is durable, and the existence of a later segment proves that every block of this one was durable.
 //!
-//! **Truncation.** Segments that a snapshot covers are retired from the front: each is renamed to a
-//! spare, or removed if there are enough spares. Its old blocks stay in the file. Their checksums
-//! include the old segment's id, so they are not sound in a new segment.
+//! **Truncation.** Segments that a snapshot covers are *retired* from the front: each is renamed to a spare, or removed if there are enough spares. The old blocks stay in the file. Their checksums include the old segment's id, so they are invalid in a new segment.
 //!
 //! **Restart.** After a snapshot was installed, a restart block records that the log continues
 //! after it. All older segments are retired once that block is durable, not before. Otherwise a
 //! crash could leave the end of the old log without its beginning.
 //!
-//! **Upgrade.** Before the first entry that finishes an upgrade, the header of the last segment is
-//! written again with that format's version, so that earlier releases refuse the log. It lies in one sector.
+//! **Upgrade.** Before the entry that finalizes an upgrade is appended, the header of the last segment is rewritten with the new format's version, so that earlier releases reject the log. The header lies within one sector, so this write is atomic.
 //!
-//! [`mod@replay`] describes recovery, [`scrub`] the removal of damaged segments, and [`first_version`] the logs of the first release.
+//! [`mod@replay`] describes recovery, [`scrub`] the removal of corrupt segments, and [`first_version`] the logs of the first release.
 
 mod block;
 mod extent;
@@ -79,27 +72,26 @@ pub const SEGMENT_BYTES: u64 = 32 << 20;
 /// The longest segment that recovery reads, in bytes. It bounds the size of one allocation.
 const MAX_SEGMENT_BYTES: u64 = 256 << 20;
 
-/// The number of spares that are kept in any case.
+/// The lower bound for the size limit of the pool of spare segments.
 const MIN_SPARES: usize = 4;
 
 const _: () = assert!(MAX_BLOCK_BYTES as u64 + BLOCK_BYTES as u64 <= SEGMENT_BYTES);
 const _: () = assert!(block::HEADER_BYTES + MAX_ENTRY_BYTES <= MAX_BLOCK_BYTES);
 const _: () = assert!(block::HEADER_BYTES + ALIGN_BYTES <= LOG_HEADER_BYTES);
 
-/// Appends to the log and truncates it.
+/// Tracks the segments of the log, and produces the disk operations that append to it and truncate it.
 #[derive(Debug)]
 pub(super) struct Wal {
     node: NodeId,
-    /// The header of the last segment. New segments get its version, or [`PACKED_VERSION`].
+    /// The header of the last segment. New segments get the same version, but at least [`PACKED_VERSION`].
     header: SegmentHeader,
     /// The length of new segments.
     segment_bytes: u64,
-    /// Oldest first, with consecutive ids; never empty. Blocks are appended to the last one.
+    /// The segments, oldest first, with consecutive ids; never empty. Blocks are appended to the last one.
     segments: VecDeque<Segment>,
     /// The offset of the next block in the last segment, a multiple of [`ALIGN_BYTES`].
     tail_bytes: u64,
-    /// The bytes before `tail_bytes`, from the last multiple of [`BLOCK_BYTES`] on. The next append
-    /// writes them again.
+    /// The bytes of the last, partly filled 4 KiB page of the log. The next append writes them again, because writes consist of whole pages.
     unfilled: Bytes,
     /// The sequence number of the next block.
     next_sequence: u64,
@@ -107,7 +99,7 @@ pub(super) struct Wal {
     last: Index,
     extents: Extents,
     spares: Spares,
-    /// The newest segment in which damage was found, until it is removed.
+    /// The newest segment in which corruption was found. Reset once that segment has been removed.
     damaged: Option<SegmentId>,
 }
 
@@ -115,44 +107,44 @@ pub(super) struct Wal {
 struct Segment {
     id: SegmentId,
     file_bytes: u64,
-    /// The first index of its first block; `None` while it has no block.
+    /// The index of the first entry in the segment's first block, or `None` while it has no block.
     first: Option<Index>,
-    /// The offset after its last block.
+    /// The offset after the segment's last block.
     end_bytes: u64,
 }
 
-/// The last block of a log.
+/// Identifies the last block of a log, for comparison with the end mark.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LastBlock {
     pub(super) sequence: u64,
     pub(super) segment: SegmentId,
-    /// The last index of the log with this block.
+    /// The log's last index after this block was written.
     pub(super) index: Index,
 }
 
 impl LastBlock {
-    /// Stands for the last block of a log without any.
+    /// The placeholder for a log that has no block yet.
     pub(super) const NONE: LastBlock =
         LastBlock { sequence: 0, segment: SegmentId(0), index: Index(0) };
 }
 
-/// Files of a segment's length that can become segments.
+/// The pool of spare files: preallocated or recycled files that can become log segments without allocating disk space.
 #[derive(Debug)]
 struct Spares {
-    /// Their numbers.
+    /// The numbers in the file names of the spares that are ready for use.
     ready: Vec<u64>,
-    /// The most that are kept. Further retired segments are removed.
+    /// The maximum number of spares. Beyond it, retired segments are deleted instead of recycled.
     limit: usize,
     /// The spare being created in the background.
     preparing: Option<u64>,
     /// Whether the disk was too full for the spare being created.
     is_refused: bool,
-    /// Higher than every number in use, so that no two files share a name.
+    /// The number for the next spare's file name. It is higher than every number in use.
     next: u64,
 }
 
 impl Wal {
-    /// Creates an empty log. `ops` creates its first segment.
+    /// Creates an empty log, and adds the operations that create its first segment to `ops`.
     pub(super) fn create(node: NodeId, segment_bytes: u64, ops: &mut Vec<DiskOp>) -> Wal {
         check_segment_bytes(segment_bytes);
         let version = PACKED_VERSION;
@@ -185,7 +177,7 @@ impl Wal {
         self.last
     }
 
-    /// Returns the last block whose ops were returned.
+    /// Returns the last block that was appended. Its write may not have completed yet.
     pub(super) fn last_block(&self) -> LastBlock {
         let used = self.segments.iter().rev().find(|segment| segment.first.is_some());
         let sequence = self.next_sequence - 1;
@@ -213,8 +205,7 @@ impl Wal {
         self.segments.len()
     }
 
-    /// Returns the format that a reader must know, if the log has ever had an upgrade beyond
-    /// [`Format::AUTOMATIC`].
+    /// Returns the store format that a release must support to read this log, if the log has ever contained an upgrade beyond format 3.
     pub(super) fn format(&self) -> Option<Format> {
         self.header.format()
     }
@@ -222,6 +213,8 @@ impl Wal {
     /// Appends consecutive entries. They replace all existing entries from their first index on.
     pub(super) fn append(&mut self, entries: &[Entry], ops: &mut Vec<DiskOp>) {
         self.check_append(entries);
+
+        // Raise the segment's version before writing an upgrade entry, so that older releases reject the log.
         if self.header.version < WAL_VERSION
             && let Some(format) = entries.iter().filter_map(Entry::upgrade).max()
             && version_for(format) > self.header.version.max(PACKED_VERSION)
@@ -230,6 +223,7 @@ impl Wal {
             let file = FileName::Segment(self.header.id);
             ops.push(DiskOp::WriteDurable(BlockWrite::new(file, 0, vec![self.header.encode()])));
         }
+
         let mut rest = entries;
         while !rest.is_empty() {
             let fitting = block::fitting(rest, self.room_bytes());
@@ -237,11 +231,13 @@ impl Wal {
                 self.roll(ops);
                 continue;
             }
+
             let (now, later) = rest.split_at(fitting);
             let place = self.place();
             let first = now[0].index();
             let last = now[fitting - 1].index();
             self.write_block(first, block::encode_entries(place, self.next_sequence, now), ops);
+
             let block =
                 Extent { place, version: PACKED_VERSION, end_bytes: self.tail_bytes, first, last };
             self.extents.push(block, self.segment_bytes);
@@ -259,13 +255,13 @@ impl Wal {
         self.write_block(base.next(), vec![block], ops);
         self.last = base;
         self.extents = Extents::default();
+        debug_assert!(self.active().first.is_some(), "the restart block is in the segment that stays");
         self.retire(self.segments.len() - 1, ops);
     }
 
     /// Retires the segments that hold only entries before `first_retained`.
     pub(super) fn truncate_before(&mut self, first_retained: Index, ops: &mut Vec<DiskOp>) {
-        // Replay may begin at a segment whose first index is not above `first_retained`: its first
-        // block replaces all later entries of the segments before it.
+        // Keep the newest segment that starts at or before `first_retained`, and all later ones. The segments before it are not needed, because its first block replaces any of their entries from that index on.
         let begins = self
             .segments
             .iter()
@@ -273,27 +269,28 @@ impl Wal {
         self.retire(begins.unwrap_or(0), ops);
     }
 
-    /// Returns the place of the entries from `first` on, if the log has that one.
+    /// Returns the extent that starts with the entry at `first`, or `None` if the log does not contain that entry.
     pub(super) fn find(&self, first: Index) -> Option<Extent> {
         self.extents.find(first)
     }
 
-    /// Keeps retired segments for this much log. Creating a segment costs as much as filling it.
+    /// Lets the pool keep enough retired segments for `log_bytes` of log. Reusing them matters, because creating a segment writes as many bytes as filling it.
     pub(super) fn keep_spares(&mut self, log_bytes: u64) {
         self.spares.limit = MIN_SPARES.max(log_bytes.div_ceil(self.segment_bytes) as usize + 1);
     }
 
-    /// Removes all spares but `kept`.
+    /// Returns the operations that delete all but `kept` of the spare segments.
     pub(super) fn remove_spares(&mut self, kept: usize) -> Vec<DiskOp> {
         let surplus = self.spares.ready.drain(kept.min(self.spares.ready.len())..);
         surplus.map(|number| DiskOp::Remove { file: FileName::Spare(number) }).collect()
     }
 
-    /// Returns how many of `entries` fit into the last segment and the spares.
+    /// Returns how many of `entries` fit into the last segment and the spare segments, without creating a file.
     pub(super) fn fitting(&self, entries: &[Entry]) -> usize {
         let mut free_bytes = self.free_bytes();
         let mut spares = self.spares.ready.len();
         let mut fitting = 0;
+
         while fitting < entries.len() {
             let room_bytes = free_bytes.min(MAX_BLOCK_BYTES as u64) as usize;
             let block = &entries[fitting..][..block::fitting(&entries[fitting..], room_bytes)];
@@ -303,6 +300,7 @@ impl Wal {
                 free_bytes = self.segment_bytes - BLOCK_BYTES as u64;
                 continue;
             }
+
             let len_bytes = block::HEADER_BYTES + block.iter().map(Entry::len_bytes).sum::<usize>();
             free_bytes -= len_bytes.next_multiple_of(ALIGN_BYTES) as u64;
             fitting += block.len();
@@ -310,8 +308,7 @@ impl Wal {
         fitting
     }
 
-    /// Returns the [log bytes](Entry::log_bytes) of entries that are sure to fit, whatever their sizes. It counts
-    /// on one spare only, since the others may be removed.
+    /// Returns how many [log bytes](Entry::log_bytes) of entries are sure to fit without creating a file, whatever the entries' sizes. It counts at most one spare segment, because the others may be deleted to free disk space.
     pub(super) fn allocated_bytes(&self) -> u64 {
         if self.spares.ready.is_empty() {
             self.free_bytes()
@@ -336,7 +333,7 @@ impl Wal {
         }
     }
 
-    /// Creates a spare if the log will soon need one and none exists or is being created.
+    /// Returns the operations that create a spare segment, if the log will soon need one and none exists or is being created.
     pub(super) fn prepare_spare(&mut self) -> Option<Vec<DiskOp>> {
         let soon = self.tail_bytes >= self.active().file_bytes / 4
             || self.room_bytes() < block::HEADER_BYTES + self.largest_record_bytes()
@@ -350,14 +347,14 @@ impl Wal {
         Some(vec![DiskOp::Create { file, len_bytes: self.segment_bytes }, DiskOp::Sync { file }])
     }
 
-    /// Notes that the spare of the last [`prepare_spare`](Wal::prepare_spare) was created.
+    /// Records that the spare of the last [`prepare_spare`](Wal::prepare_spare) was created.
     pub(super) fn spare_ready(&mut self) {
         let number = self.spares.preparing.take().expect("a spare was being prepared");
         self.spares.ready.push(number);
         self.spares.is_refused = false;
     }
 
-    /// Notes that the disk is too full for the spare being created. Its ops are retried.
+    /// Records that the disk is too full to create the spare segment. The driver keeps retrying the creation.
     pub(super) fn spare_refused(&mut self) {
         self.spares.is_refused = true;
     }
@@ -402,7 +399,16 @@ impl Wal {
         Place { node: self.node, segment: self.active().id, offset: self.tail_bytes }
     }
 
+    /// Adds the durable write of an encoded block to `ops`. `first` is the index of the first entry that the block holds or, for a restart block, that will follow it.
     fn write_block(&mut self, first: Index, block: Vec<Bytes>, ops: &mut Vec<DiskOp>) {
+        debug_assert!(self.tail_bytes.is_multiple_of(ALIGN_BYTES as u64), "blocks are aligned");
+        debug_assert_eq!(
+            self.unfilled.len(),
+            self.tail_bytes as usize % BLOCK_BYTES,
+            "the partly filled page is in memory"
+        );
+
+        // The write starts at a page boundary, so it repeats the bytes that the last page already has.
         let active = self.segments.back_mut().expect("a log has a segment");
         let kept_bytes = self.unfilled.len();
         let offset = self.tail_bytes - kept_bytes as u64;
@@ -410,18 +416,23 @@ impl Wal {
             std::iter::once(std::mem::take(&mut self.unfilled)).chain(block).collect();
         let len_bytes = parts.iter().map(Bytes::len).sum::<usize>();
         self.tail_bytes = offset + len_bytes.next_multiple_of(ALIGN_BYTES) as u64;
+
+        // Keep the new last page for the next write.
         let mut unfilled = after(&parts, len_bytes / BLOCK_BYTES * BLOCK_BYTES);
         unfilled.resize(self.tail_bytes as usize % BLOCK_BYTES, 0);
         self.unfilled = unfilled.into();
+
         let write = BlockWrite::new(FileName::Segment(active.id), offset, parts);
         let write = BlockWrite { kept_bytes, ..write };
         assert!(write.end() <= active.file_bytes, "a block reaches past its segment");
+
         active.first.get_or_insert(first);
         active.end_bytes = self.tail_bytes;
         self.next_sequence += 1;
         ops.push(DiskOp::WriteDurable(write));
     }
 
+    /// Continues the log in a new segment.
     fn roll(&mut self, ops: &mut Vec<DiskOp>) {
         let fresh = self.tail_bytes == BLOCK_BYTES as u64;
         assert!(
@@ -431,7 +442,13 @@ impl Wal {
         self.add_segment(self.active().id.next(), ops);
     }
 
+    /// Makes a spare file the new last segment. Creates the file first if no spare is ready.
     fn add_segment(&mut self, id: SegmentId, ops: &mut Vec<DiskOp>) {
+        debug_assert!(
+            self.segments.back().is_none_or(|last| last.id.next() == id),
+            "segment ids are consecutive"
+        );
+
         let file_bytes = self.segment_bytes;
         let end_bytes = BLOCK_BYTES as u64;
         let spare = self.spares.ready.pop().unwrap_or_else(|| {
@@ -439,11 +456,14 @@ impl Wal {
             ops.push(DiskOp::Create { file: FileName::Spare(number), len_bytes: file_bytes });
             number
         });
+
         let from = FileName::Spare(spare);
         let to = FileName::Segment(id);
         let first_sequence = self.next_sequence;
         let version = self.header.version.max(PACKED_VERSION);
         self.header = SegmentHeader { version, node: self.node, id, file_bytes, first_sequence };
+
+        // The header must be durable before the file gets a segment's name.
         ops.push(DiskOp::Write(BlockWrite::new(from, 0, vec![self.header.encode()])));
         ops.push(DiskOp::Sync { file: from });
         ops.push(DiskOp::Rename { from, to });
@@ -453,20 +473,22 @@ impl Wal {
         self.unfilled = Bytes::new();
     }
 
-    /// Retires the `count` oldest segments.
+    /// Removes the `count` oldest segments from the log. Their files become spares or are deleted.
     fn retire(&mut self, count: usize, ops: &mut Vec<DiskOp>) {
         assert!(count < self.segments.len(), "the segment being written is never retired");
         for segment in self.segments.drain(..count) {
-            // The sectors of a damaged file may be bad.
+            // Never reuse the file of a corrupt segment, because its sectors may be bad.
             let is_damaged = Some(segment.id) <= self.damaged;
             let reusable = segment.file_bytes == self.segment_bytes && !is_damaged;
             self.spares.retire(FileName::Segment(segment.id), reusable, ops);
         }
+
         ops.extend(self.remove_spares(self.spares.limit));
         self.extents.drop_before(self.segments[0].id);
         self.damaged.take_if(|damaged| *damaged < self.segments[0].id);
+
         if count > 0 {
-            // A spare may be written only when its old name is durably gone.
+            // Make the renames durable before a spare is overwritten. Otherwise a crash could bring back the old segment name with new content.
             ops.push(DiskOp::SyncDir);
         }
     }
@@ -479,11 +501,12 @@ impl Spares {
 
     fn take_number(&mut self) -> u64 {
         let number = self.next;
+        debug_assert!(!self.ready.contains(&number), "no two spares share a name");
         self.next += 1;
         number
     }
 
-    /// Renames a segment to a spare, or removes it.
+    /// Renames a retired segment to a spare, or deletes it if it is not reusable or the pool is full.
     fn retire(&mut self, from: FileName, reusable: bool, ops: &mut Vec<DiskOp>) {
         if reusable && self.ready.len() < self.limit {
             let number = self.take_number();

@@ -1,37 +1,26 @@
-//! Reads the log at start, and distinguishes torn blocks from damaged ones.
+//! Reads the log at startup, and distinguishes blocks that a crash has torn from corrupt ones.
 //!
-//! An append makes each block durable before it begins the next, and a roll makes all blocks of a
-//! segment durable before the next segment gets its name. So a crash can tear a block only if
-//! nothing durable follows it. Such a block was never acknowledged, and replay ends there. Any
-//! other unreadable block was acknowledged and damaged later. Recovery never truncates it, but
-//! stops with an error that names its offset.
+//! An append makes each block durable before it begins the next, and all blocks of a segment are durable before the next segment gets its name. A crash can therefore tear a block only if nothing durable follows it. Such a block was never acknowledged, and replay ends there. Any other unreadable block was acknowledged and corrupted later. Recovery never truncates the log at such a block, but stops with an error that names its offset.
 //!
-//! At each offset where a block may begin, replay finds a *sound* block, a *broken* one (its header
-//! is sound, its records are not), or *none* (no sound header). The result depends on the block's
-//! number and on what follows. The header of a later segment says how many blocks precede it. A
-//! segment is *complete* when all of its blocks were found.
+//! At each offset where a block may begin, replay finds a *valid* block, a *broken* one (its header is valid, its records are not), or *none* (no valid header). The decision depends on the block's sequence number and on what follows. The header of a later segment says how many blocks precede it. A segment is *complete* when all of its blocks were found.
 //!
 //! ```text
 //!                     | last segment,      | last segment,     | later segment,  | later segment,
-//!  found              | nothing sound      | a sound header    | this one is     | this one is
+//!  found              | nothing valid      | a valid header    | this one is     | this one is
 //!                     | after it           | after it          | complete        | not complete
 //!  -------------------+--------------------+-------------------+-----------------+----------------
-//!  sound, next number | replay             | replay            | surplus block   | replay
-//!  sound, another one | out of order       | out of order      | out of order    | out of order
-//!  broken, next number| torn: end of log   | damaged block     | end of segment  | damaged block
+//!  valid, next number | replay             | replay            | excess block    | replay
+//!  valid, another one | out of order       | out of order      | out of order    | out of order
+//!  broken, next number| torn: end of log   | corrupt block     | end of segment  | corrupt block
 //!  broken, another one| out of order       | out of order      | out of order    | out of order
 //!  none               | end of log         | lost block        | end of segment  | lost block
 //! ```
 //!
-//! "After it" begins right after the start of a broken block, not at the end that its header
-//! states. A sound header in between exists only if shorter blocks replaced a torn one. Then the
-//! first of these shorter blocks was lost.
+//! The search for a header "after it" begins right after the start of a broken block, not at the end that its header states. A valid header within that range means that shorter blocks were written over a torn block, and that the disk then lost the write of the first of them.
 //!
-//! A broken block at the end of a complete segment was torn by a crash, and the next append did not
-//! fit into its place.
+//! A broken block at the end of a complete segment was torn by a crash, and the next append did not fit into the remaining space.
 //!
-//! The log alone cannot show damage that reaches its end, or the loss of its newest segment. Recovery
-//! finds these by the [mark](crate::storage::end_mark).
+//! The log alone cannot reveal corruption that extends to its end, or the loss of its newest segment. Recovery detects these with the [end mark](crate::storage::end_mark).
 
 use bytes::Bytes;
 
@@ -45,7 +34,7 @@ use crate::storage::op::{BLOCK_BYTES, Disk, DiskOp, FileName};
 use crate::storage::recovery::{Damage, RecoveryError};
 use crate::types::{Entry, Format, Index, NodeId, StoredLog};
 
-/// The log that was read.
+/// The result of reading the log at startup.
 pub(in crate::storage) struct Replay {
     pub(in crate::storage) wal: Wal,
     /// The index before the first entry; `None` when the log has no block yet.
@@ -54,9 +43,9 @@ pub(in crate::storage) struct Replay {
     pub(in crate::storage) entries: StoredLog,
     /// The file and offset of a torn block.
     pub(in crate::storage) torn: Option<(FileName, u64)>,
-    /// The version of the newest segment, before the repairs.
+    /// The layout version of the newest segment, before the repairs have run.
     pub(in crate::storage) version: u32,
-    /// Makes the log that was read durable, and cleans up. Comes before any other op of the log.
+    /// The operations that make the replayed log durable and remove leftover files. They must run before any other log operation.
     pub(in crate::storage) repairs: Vec<DiskOp>,
 }
 
@@ -69,7 +58,8 @@ pub(in crate::storage) fn replay(
 ) -> Result<Replay, RecoveryError> {
     check_segment_bytes(segment_bytes);
     let (ids, leftovers) = living_segments(files)?;
-    // The log may exceed the memory, so only two segments are there at once.
+
+    // The log may be larger than memory, so hold only two segments at a time.
     let mut image = Image::read(disk, node, ids[0])?;
     let mut reader = Reader { next_sequence: image.header.first_sequence, ..Reader::default() };
     for id in &ids[1..] {
@@ -78,18 +68,21 @@ pub(in crate::storage) fn replay(
         image = next;
     }
     reader.read_segment(&image, None)?;
+
     let first = &reader.segments[0];
     if reader.base.is_none() && first.id != SegmentId(1) {
-        // Older segments are retired only when a later one has a block, so one is missing.
+        // The log has no block, and does not start at segment 1. A segment is retired only once a later one has a block, so the previous segment must have been lost.
         let file = FileName::Segment(SegmentId(first.id.0 - 1));
         return Err(RecoveryError::Missing { file });
     }
+
     let (spares, mut repairs) = recover_spares(disk, segment_bytes, files, &leftovers);
     let active = ids.last().expect("there is a living segment");
     let tail = reader.position as usize;
     let unfilled = &image.bytes[tail / BLOCK_BYTES * BLOCK_BYTES..tail];
-    // A block that a killed process wrote may have been read from a cache, so sync it.
+    // Sync the last segment: a block that a killed process wrote may have been read from the page cache, and not be durable.
     repairs.push(DiskOp::Sync { file: FileName::Segment(*active) });
+
     let last = reader.last();
     let mut wal = Wal {
         node,
@@ -97,7 +90,7 @@ pub(in crate::storage) fn replay(
         segment_bytes,
         segments: reader.segments.into(),
         tail_bytes: reader.position,
-        // A copy, because a slice would keep the whole segment in memory.
+        // Copy the bytes, because a slice would keep the whole segment in memory.
         unfilled: Bytes::copy_from_slice(unfilled),
         next_sequence: reader.next_sequence,
         last,
@@ -105,6 +98,8 @@ pub(in crate::storage) fn replay(
         spares,
         damaged: None,
     };
+
+    // Layout version 1 is never written, so continue such a log in a new segment.
     let version = image.header.version;
     if version == first_version::VERSION {
         wal.add_segment(active.next(), &mut repairs);
@@ -113,10 +108,9 @@ pub(in crate::storage) fn replay(
     Ok(Replay { wal, base, entries, torn, version, repairs })
 }
 
-/// Returns the ids of the log's segments in order, and of those that were being retired.
+/// Returns the ids of the log's segments in order, and the ids of leftover segments that were being retired.
 ///
-/// Segments are retired from the front, but a crash may keep any of the renames. So the log
-/// consists of the newest segment and those before it down to the first gap.
+/// Segments are retired from the front, but a crash may persist any subset of those renames. The log therefore consists of the newest segment and those before it, back to the first gap in the ids.
 fn living_segments(files: &[FileName]) -> Result<(Vec<SegmentId>, Vec<SegmentId>), RecoveryError> {
     let mut ids: Vec<SegmentId> = files
         .iter()
@@ -131,7 +125,7 @@ fn living_segments(files: &[FileName]) -> Result<(Vec<SegmentId>, Vec<SegmentId>
     Ok((living, ids))
 }
 
-/// Returns the spares, old segments included, and ops that clean up and sync the directory.
+/// Builds the pool of spare files, and adds the leftover segments to it. Also returns the operations that delete unusable files and sync the directory.
 fn recover_spares(
     disk: &impl Disk,
     segment_bytes: u64,
@@ -156,7 +150,7 @@ fn recover_spares(
     let mut spares = Spares::new(next);
     let mut ops = Vec::new();
 
-    // The first write to a spare may be weeks away, and all members would fail at the same entry.
+    // Check each spare now. Its first write may be weeks away, and if the spares were unwritable on all members, they would all fail at the same entry.
     let is_usable =
         |file| disk.is_writable(file) && disk.len_bytes(file).is_ok_and(|it| it == segment_bytes);
     for number in numbers() {
@@ -190,11 +184,13 @@ impl Image {
         if file_bytes > MAX_SEGMENT_BYTES || !file_bytes.is_multiple_of(BLOCK_BYTES as u64) {
             return Err(damaged(Damage::Length(file_bytes)));
         }
+
         let bytes = disk.read_at(file, 0, file_bytes as usize).map_err(unread)?;
         let header = SegmentHeader::decode(&bytes).map_err(|error| match error {
             HeaderError::Damaged => damaged(Damage::Header),
             HeaderError::Version(version) => RecoveryError::Version { file, version },
         })?;
+
         if header.node != node {
             return Err(RecoveryError::Foreign { file });
         }
@@ -215,11 +211,12 @@ impl Image {
         decode_header(self.header.version, self.place(offset), self.bytes.get(offset as usize..)?)
     }
 
-    /// Returns the first offset from `offset` on at which a block may begin.
+    /// Rounds `offset` up to the next offset at which a block may begin.
     pub(super) fn align(&self, offset: u64) -> u64 {
         align(self.header.version, offset)
     }
 
+    /// Returns whether there is a valid block header at or after `offset`.
     fn has_block_from(&self, offset: u64) -> bool {
         let places = (offset..self.header.file_bytes).step_by(ALIGN_BYTES);
         places.into_iter().any(|place| self.block(place).is_some())
@@ -234,13 +231,13 @@ pub(super) fn decode_header(version: u32, place: Place, bytes: &[u8]) -> Option<
     }
 }
 
-/// Returns the first offset from `offset` on at which a block may begin in a segment of this version.
+/// Rounds `offset` up to the next offset at which a block may begin in a segment of this version.
 pub(super) fn align(version: u32, offset: u64) -> u64 {
     let is_packed = version != first_version::VERSION;
     offset.next_multiple_of(if is_packed { ALIGN_BYTES } else { BLOCK_BYTES } as u64)
 }
 
-/// The block found at an offset.
+/// The state of the block at an offset: valid, a valid header with invalid records, or no valid header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Found {
     Sound,
@@ -248,7 +245,7 @@ enum Found {
     None,
 }
 
-/// The durable data that is known to follow an offset.
+/// The durable data that is known to follow an offset: nothing, another block in the same segment, or a later segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Follows {
     Nothing,
@@ -264,7 +261,7 @@ enum Verdict {
     Corrupt(Damage),
 }
 
-/// Implements the table in the module docs.
+/// Decides how replay continues at a block, by the table in the module docs. An invalid block counts as torn only if nothing durable follows it.
 fn verdict(found: Found, in_order: bool, follows: Follows) -> Verdict {
     use Follows::{Block, Nothing, Segment};
     match (found, in_order, follows) {
@@ -281,12 +278,12 @@ fn verdict(found: Found, in_order: bool, follows: Follows) -> Verdict {
     }
 }
 
-/// Reads the segments, oldest first.
+/// Replays the segments, oldest first, and accumulates the state of the log.
 #[derive(Default)]
 struct Reader {
     segments: Vec<Segment>,
     next_sequence: u64,
-    /// The offset in the last segment read so far.
+    /// The offset of the next block in the segment that is being read.
     position: u64,
     /// The index before the first entry.
     base: Option<Index>,
@@ -313,9 +310,11 @@ impl Reader {
             header.first_sequence == self.next_sequence,
             "a segment was taken for complete before the next one's first block"
         );
+
         self.position = BLOCK_BYTES as u64;
         let SegmentHeader { id, file_bytes, .. } = header;
         self.segments.push(Segment { id, file_bytes, first: None, end_bytes: self.position });
+
         loop {
             let offset = self.position;
             let block = image.block(offset);
@@ -342,6 +341,7 @@ impl Reader {
         }
     }
 
+    /// Decides how replay continues at the current position, given the block that was found there.
     fn judge(
         &self,
         image: &Image,
@@ -355,12 +355,12 @@ impl Reader {
             None => Found::None,
         };
         let in_order = block.is_none_or(|block| block.sequence == self.next_sequence);
-        // Search from the start of a broken block, not from its end. Shorter blocks may have
-        // replaced it, and a drive that lost the first of those returns the long one again.
+
+        // Search for later blocks from the start of a broken block, not from its end. Shorter blocks may have overwritten it, and if the drive lost the first of those writes, the long block's header shows up again.
         let next_place = self.position + ALIGN_BYTES as u64;
         let follows = match ends_before {
             Some(sequence) => Follows::Segment { complete: sequence == self.next_sequence },
-            // The blocks after a sound one are checked in their turn.
+            // After a valid block there is no need to search: the following blocks are checked when replay reaches them.
             None if sound => Follows::Nothing,
             None if image.has_block_from(next_place) => Follows::Block,
             None => Follows::Nothing,
@@ -368,6 +368,7 @@ impl Reader {
         verdict(found, in_order, follows)
     }
 
+    /// Applies a valid block to the replayed log, and advances past it.
     fn replay(
         &mut self,
         image: &Image,
@@ -377,6 +378,7 @@ impl Reader {
         let place = image.place(self.position);
         let first = block.base.next();
         self.position = image.align(self.position + block.len_bytes() as u64);
+
         if let Content::Entries(entries) = content {
             let base = *self.base.get_or_insert(block.base);
             if block.base > self.last() {
@@ -394,6 +396,7 @@ impl Reader {
             self.entries = <_>::default();
             self.extents = <_>::default();
         }
+
         let segment = self.segments.last_mut().expect("a segment is being read");
         segment.first.get_or_insert(first);
         segment.end_bytes = self.position;

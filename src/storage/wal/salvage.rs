@@ -1,7 +1,6 @@
-//! Finds the intact blocks of a damaged log.
+//! Finds the intact blocks of a corrupt log.
 //!
-//! Replay stops at the first damage. Salvage tries every offset of every segment, because a block's
-//! checksum proves it without its neighbours. A gap in the sequence numbers shows a lost block.
+//! Normal replay stops at the first corruption. Salvage instead tries every offset of every segment, which works because each block's checksum can be verified on its own. A gap in the sequence numbers reveals a lost block.
 
 use super::block::Content;
 use super::replay::Image;
@@ -11,8 +10,7 @@ use crate::storage::op::{BLOCK_BYTES, Disk, FileName};
 use crate::storage::salvage::read_or_zeros;
 use crate::types::{Entry, Index, NodeId};
 
-/// Returns the parts of the log between lost blocks and restarts, oldest first. Without `node`, the
-/// segments' headers name the server.
+/// Returns the runs of consecutive intact entries, oldest first. A run ends at a lost block or a restart of the log. If `node` is `None`, the node id is taken from a segment's header.
 pub(in crate::storage) fn intact_runs(
     disk: &impl Disk,
     node: Option<NodeId>,
@@ -24,7 +22,7 @@ pub(in crate::storage) fn intact_runs(
     for file in files {
         let FileName::Segment(id) = *file else { continue };
         let bytes = read_or_zeros(disk, *file, 0, MAX_SEGMENT_BYTES as usize);
-        // The header may be damaged. A block is sound in only one version.
+        // The segment's header may be corrupt, so try each layout version. A block is valid in only one of them.
         for version in first_version::VERSION..=PACKED_VERSION {
             let file_bytes = bytes.len() as u64;
             let header = SegmentHeader { version, node, id, file_bytes, first_sequence: 0 };
@@ -34,12 +32,13 @@ pub(in crate::storage) fn intact_runs(
     runs
 }
 
-/// Returns the server that the first intact header of a segment names.
+/// Returns the node id in the first intact segment header.
 pub(in crate::storage) fn named_node(disk: &impl Disk, files: &[FileName]) -> Option<NodeId> {
     let header = |file| SegmentHeader::decode(&read_or_zeros(disk, file, 0, BLOCK_BYTES)).ok();
     files.iter().find_map(|file| Some(header(*file)?.node))
 }
 
+/// Adds the intact blocks of one segment to `runs`. Skips blocks whose sequence number is not above `last_sequence`.
 fn scan(image: &Image, runs: &mut Vec<Run>, last_sequence: &mut u64) {
     let mut offset = BLOCK_BYTES as u64;
     while offset < image.header.file_bytes {
@@ -49,12 +48,14 @@ fn scan(image: &Image, runs: &mut Vec<Run>, last_sequence: &mut u64) {
             offset = image.align(offset + 1);
             continue;
         };
-        // A block replaces all entries after its base, also those before a lost block.
+
+        // A block replaces all entries after its base index, including those in earlier runs.
         runs.retain(|run| run.base <= Some(block.base));
         for run in runs.iter_mut() {
             let kept = block.base.0 - run.base.unwrap_or_default().0;
             run.entries.truncate(kept as usize);
         }
+
         let continues = block.sequence == *last_sequence + 1
             && content != Content::Restart
             && runs.last().is_some_and(|run| block.base == run.last());
@@ -62,12 +63,13 @@ fn scan(image: &Image, runs: &mut Vec<Run>, last_sequence: &mut u64) {
             runs.push(Run::default());
         }
         runs.last_mut().expect("there is a run").apply(block.base, content);
+
         *last_sequence = block.sequence;
         offset = image.align(offset + block.len_bytes() as u64);
     }
 }
 
-/// The entries that result from the blocks read so far.
+/// A sequence of consecutive log entries from intact blocks. `base` is the index before the first entry.
 #[derive(Default)]
 pub(in crate::storage) struct Run {
     pub(in crate::storage) base: Option<Index>,

@@ -1,10 +1,10 @@
-//! Verifies the segments of a running server, and removes damaged ones.
+//! Verifies the log segments of a running server, and removes corrupt ones in these steps:
 //!
 //! ```text
 //!   the log continues in a new segment ──> a snapshot covers the older ones ──> they are removed
 //! ```
 //!
-//! Replay needs a block in the first segment. If no entry arrives, a restart block takes its place.
+//! Replay requires a block in the oldest segment. If no entry is appended to the new segment, a restart block is written there instead.
 
 use bytes::Bytes;
 
@@ -15,7 +15,7 @@ use super::{SegmentId, Wal};
 use crate::storage::op::{BLOCK_BYTES, DiskOp};
 use crate::types::{Index, NodeId};
 
-/// Verifies the header, the durable blocks and the length of one segment, piece by piece.
+/// Verifies the header, the durable blocks and the length of one segment, one chunk at a time.
 #[derive(Debug)]
 pub(in crate::storage) struct SegmentScan {
     node: NodeId,
@@ -23,30 +23,31 @@ pub(in crate::storage) struct SegmentScan {
     file_bytes: u64,
     /// The offset after the last block to verify.
     end_bytes: u64,
-    /// The offset of the first byte that is not verified.
+    /// The offset of the first byte that has not been verified yet.
     pub(in crate::storage) offset: u64,
-    /// The version of the segment and the sequence number of the next block, once they are read.
+    /// The segment's layout version and the expected sequence number of the next block. `None` until the header has been read.
     next: Option<(u32, u64)>,
-    /// The size of the block at `offset`, if the last piece ended within it.
+    /// The size of the block at `offset` if the last chunk ended within that block, and otherwise 0.
     block_bytes: usize,
 }
 
 impl SegmentScan {
-    /// Returns the offset and the size of the next piece: `piece_bytes` at most, or one block.
+    /// Returns the offset and the size of the next read. The size is at most `piece_bytes`, unless a single block is larger.
     pub(in crate::storage) fn next_read(&self, piece_bytes: usize) -> (u64, usize) {
         match self.end_bytes.saturating_sub(self.offset) as usize {
-            // Only the last byte is left if the file has the right length.
+            // Finally, check the file's length: a read of two bytes at its last offset must return exactly one.
             0 => (self.file_bytes - 1, 2),
             left_bytes => (self.offset, left_bytes.min(piece_bytes.max(self.block_bytes))),
         }
     }
 
-    /// Verifies the piece. Returns whether it was the last one, or `None` at damage.
+    /// Verifies one chunk. Returns `Some(true)` if it was the last one, `Some(false)` if more follow, and `None` if it is corrupt.
     pub(in crate::storage) fn verify(&mut self, piece: &Bytes) -> Option<bool> {
         let start = self.offset;
         if start >= self.end_bytes {
             return (piece.len() == 1).then_some(true);
         }
+
         if self.next.is_none() {
             let header = SegmentHeader::decode(piece).ok()?;
             let expected = (self.node, self.id, self.file_bytes);
@@ -54,16 +55,19 @@ impl SegmentScan {
             self.next = Some((header.version, header.first_sequence));
             self.offset = BLOCK_BYTES as u64;
         }
+
         while self.offset < self.end_bytes {
             let rest = piece.slice(piece.len().min((self.offset - start) as usize)..);
             let is_first = self.offset == start;
             let block = self.header_of(&rest);
-            // The next piece begins with a block that this one may have cut.
+
+            // The chunk may end within this block, so read again from the block's start. If the chunk already started here and the block's size was known, another read cannot help, and the block is corrupt.
             if block.is_none_or(|block| block.len_bytes() > rest.len()) {
                 let known_bytes = if is_first { self.block_bytes } else { 0 };
                 self.block_bytes = block.map_or(0, |block| block.len_bytes());
                 return (!is_first || self.block_bytes > known_bytes).then_some(false);
             }
+
             let (block, (version, sequence)) = block.zip(self.next)?;
             block.content(&rest).filter(|_| block.sequence == sequence)?;
             self.offset = align(version, self.offset + block.len_bytes() as u64);
@@ -86,7 +90,7 @@ impl Wal {
         (self.active().id, self.tail_bytes)
     }
 
-    /// Returns the scans of the log up to an earlier [end](Wal::end).
+    /// Returns a scan for each segment, up to a position that [`end`](Wal::end) has returned earlier.
     pub(in crate::storage) fn scans(
         &self,
         (last, tail_bytes): (SegmentId, u64),
@@ -102,13 +106,14 @@ impl Wal {
         })
     }
 
-    /// Returns whether a segment is not retired. The file of a retired one may be written again.
+    /// Returns whether the segment is still part of the log. Once it is retired, its file may be overwritten.
     pub(in crate::storage) fn keeps(&self, id: SegmentId) -> bool {
         id >= self.segments[0].id
     }
 
-    /// Notes damage in a segment that is [kept](Wal::keeps).
+    /// Records corruption in a segment that is still [part of the log](Wal::keeps).
     pub(in crate::storage) fn note_damage(&mut self, id: SegmentId) {
+        debug_assert!(self.keeps(id), "the corrupt segment is part of the log");
         self.damaged = self.damaged.max(Some(id));
     }
 
@@ -116,19 +121,18 @@ impl Wal {
         self.damaged.is_some()
     }
 
-    /// Returns the index that a snapshot must reach before the damaged segments can be removed.
+    /// Returns the index that a snapshot must reach before the corrupt segments can be removed. Returns `None` if there are none, or if the log has not yet moved on to a later segment.
     pub(in crate::storage) fn damaged_until(&self) -> Option<Index> {
         let damaged = self.damaged.filter(|damaged| *damaged < self.active().id)?;
         let later = self.segments.iter().filter(|segment| segment.id > damaged);
         Some(later.filter_map(|segment| segment.first).min().map_or(self.last, Index::prev))
     }
 
-    /// Takes the next step to remove the damaged segments. The newest durable snapshot is at
-    /// `snapshot`.
+    /// Adds the operations for the next step in removing the corrupt segments. `snapshot` is the index of the newest durable snapshot.
     pub(in crate::storage) fn repair(&mut self, snapshot: Index, ops: &mut Vec<DiskOp>) {
         let Some(damaged) = self.damaged else { return };
         if damaged == self.active().id {
-            // The log never creates a file itself, because the disk may be full.
+            // Move on to a new segment only once a spare is ready. Creating a file here could block the log on a full disk.
             if !self.spares.ready.is_empty() {
                 self.add_segment(damaged.next(), ops);
             }

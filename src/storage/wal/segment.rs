@@ -1,4 +1,4 @@
-//! Encodes the header of a segment, which has the first block of the file to itself.
+//! Encodes the header of a log segment, which occupies the first 4 KiB of the file.
 //!
 //! ```text
 //!  0        4       8         12     16       24           32          40               48    4096
@@ -8,41 +8,39 @@
 //!     u32      u32     u32      u32     u64       u64          u64           u64
 //! ```
 //!
-//! The checksum covers bytes 4 to 48. The header is durable before the file gets its segment's
-//! name, so a segment without a sound header is damaged, not unfinished.
+//! The checksum covers bytes 4 to 48. The header is durable before the file gets its segment's name, so an invalid header always means corruption rather than an interrupted write.
 //!
-//! The header holds the sequence number of the first block, not its first index. After a crash
-//! between the two writes, the next append has the same number, but maybe another first index.
+//! The header holds the sequence number of the first block rather than its first log index. If the server crashes between writing the header and the block, the next block has the same sequence number, but may start at another index.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::first_version;
 use crate::types::{Format, NodeId};
 
-/// The id of a segment. Ids are consecutive and never reused, but files are.
+/// The id of a log segment. Ids are consecutive and never reused, although files are recycled under new ids.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SegmentId(pub u64);
 
 const MAGIC: u32 = 0x6773_6b6d; // "mksg"
-/// The version of new segments, until the log has an upgrade beyond [`PACKED_FORMAT`].
+/// The segment version in which blocks are packed instead of aligned to 4 KiB. New segments get it until the log contains an upgrade beyond [`PACKED_FORMAT`].
 pub(super) const PACKED_VERSION: u32 = 2;
-/// The latest format of the store in a log of that version.
+/// The latest store format that a segment of [`PACKED_VERSION`] may contain.
 const PACKED_FORMAT: Format = Format(3);
-/// The latest version.
+/// The latest segment version that this release supports.
 pub const VERSION: u32 = version_for(Format::LATEST);
 const HEADER_BYTES: usize = 48;
 
 /// The header of a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SegmentHeader {
-    /// The layout of its blocks.
+    /// The segment version, which determines the layout of the blocks.
     pub(super) version: u32,
-    /// The server that wrote it.
+    /// The server that wrote the segment.
     pub(super) node: NodeId,
     pub(super) id: SegmentId,
     /// The file's length in bytes.
     pub(super) file_bytes: u64,
-    /// The sequence number of its first block. All earlier blocks are durable in other segments.
+    /// The sequence number of the segment's first block. All earlier blocks are durable in other segments.
     pub(super) first_sequence: u64,
 }
 
@@ -59,16 +57,15 @@ impl SegmentId {
     }
 }
 
-/// Returns the version of a log that has had an upgrade to `format`.
+/// Returns the segment version for a log that contains an upgrade to `format`.
 ///
-/// Each format beyond [`PACKED_FORMAT`] has its own version, with the same layout. A release refuses a log with an
-/// unknown upgrade, even an uncommitted one, and the version lets the status say so.
+/// Each format beyond [`PACKED_FORMAT`] has its own version, although the layout is the same. A release rejects a log that contains an upgrade to an unknown format, even an uncommitted one. The version in the header lets the server's status report which releases can still open the log.
 pub(super) const fn version_for(format: Format) -> u32 {
     PACKED_VERSION + format.0.saturating_sub(PACKED_FORMAT.0) as u32
 }
 
 impl SegmentHeader {
-    /// Returns the format that a reader must know, if the version names one.
+    /// Returns the store format that a release must support to read this segment, if the version is above [`PACKED_VERSION`].
     pub(super) fn format(&self) -> Option<Format> {
         let later = self.version.saturating_sub(PACKED_VERSION) as u8;
         (later > 0).then_some(Format(PACKED_FORMAT.0 + later))
@@ -109,7 +106,7 @@ impl SegmentHeader {
     }
 }
 
-/// Returns the version of the segment that begins with `front`, unless its header is damaged.
+/// Returns the version of the segment whose first bytes are `front`, or `None` if its header is corrupt.
 pub(in crate::storage) fn version_of(front: &[u8]) -> Option<u32> {
     match SegmentHeader::decode(front) {
         Ok(SegmentHeader { version, .. }) | Err(HeaderError::Version(version)) => Some(version),

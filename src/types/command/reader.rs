@@ -1,4 +1,4 @@
-//! Reads the commands of a batch: decoded, or only their headers.
+//! Iterates over the commands in an encoded batch, either decoding them fully or reading only their headers.
 
 use bytes::{Buf, Bytes};
 use prost::Message;
@@ -11,7 +11,7 @@ use super::{
 use crate::proto::etcdserverpb::TxnRequest;
 use crate::types::{AuthChange, Format, Quota, Revision, UserId};
 
-/// Checks that `body` is a batch of commands. Returns their number.
+/// Validates `body` as a batch of commands, and returns the number of commands.
 ///
 /// # Errors
 /// When `body` is not a batch of commands.
@@ -19,7 +19,7 @@ pub fn check_commands(body: &Bytes) -> Result<u32, CommandError> {
     inspect_commands(body, |_| {})
 }
 
-/// Does the same, and passes each transaction to `inspect`.
+/// Validates `body` like [`check_commands`], and passes each transaction in it to `inspect`.
 ///
 /// # Errors
 /// When `body` is not a batch of commands.
@@ -29,7 +29,7 @@ pub fn inspect_commands(
 ) -> Result<u32, CommandError> {
     let mut count = 0;
     for command in (RawCommands { body, passed_bytes: 0 }) {
-        // The header has checked all other kinds.
+        // Only protobuf values need decoding. For all other kinds, a valid header implies a valid command.
         let command = command?;
         if matches!(command.header.kind, TXN | AUTH | CLAIM | WITHDRAW) {
             command.decode()?.txn().into_iter().for_each(&mut inspect);
@@ -58,7 +58,7 @@ impl Commands {
         RawCommands { body: &self.rest, passed_bytes: 0 }
     }
 
-    /// Skips the commands that such an iterator has [passed](RawCommands::passed_bytes).
+    /// Skips the commands that an iterator from [`Commands::raw`] has [consumed](RawCommands::passed_bytes).
     pub fn advance(&mut self, passed_bytes: usize) {
         self.rest.advance(passed_bytes);
     }
@@ -82,7 +82,7 @@ pub struct RawCommands<'a> {
 }
 
 impl RawCommands<'_> {
-    /// Returns the size of the commands so far.
+    /// Returns the total size of the commands returned so far.
     #[must_use]
     pub fn passed_bytes(&self) -> usize {
         self.passed_bytes
@@ -120,8 +120,7 @@ pub struct RawCommand<'a> {
 }
 
 impl<'a> RawCommand<'a> {
-    /// Returns the key that the command sets or deletes. A transaction has the key of its first compare, which
-    /// is usually the one that it writes. The key of any other command is empty.
+    /// Returns the key that the command sets or deletes. For a transaction, returns the key of its first compare, which is usually also the key that it writes. For a quota, returns the prefix. For any other command, the key is empty.
     #[must_use]
     #[inline]
     pub fn key(&self) -> &'a [u8] {
@@ -131,7 +130,7 @@ impl<'a> RawCommand<'a> {
         }
     }
 
-    /// Does the same as [`Command::as_set`].
+    /// Returns the user, the key and the value if the command sets a key, like [`Command::as_set`].
     #[must_use]
     #[inline]
     pub fn as_set(&self) -> Option<(UserId, &'a [u8], &'a [u8])> {
@@ -177,7 +176,7 @@ pub(super) fn compared_key(txn: &[u8]) -> Option<&[u8]> {
     first_delimited(first_delimited(txn, COMPARE)?, KEY)
 }
 
-/// Returns the first field of a message that is no number, if it has this tag.
+/// Skips the leading varint fields of a protobuf message. Returns the content of the next field if it is length-delimited and has this tag.
 fn first_delimited(mut message: &[u8], tag: u32) -> Option<&[u8]> {
     loop {
         let field = decode_key(&mut message).ok()?;

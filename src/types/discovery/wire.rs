@@ -1,7 +1,6 @@
-//! Encodes the messages of `discovery.rs`, and tells them from the other push-pulls.
+//! Encodes the discovery requests and replies of `discovery.rs`, and distinguishes them from other messages on gossip's push-pull connections.
 //!
-//! Released servers use one flat message for requests and replies, in any state. A cluster id marks a member, and
-//! an origin without one marks a restored copy.
+//! For compatibility with released servers, one flat protobuf message serves for requests and replies in every state. A nonzero `cluster` means that the sender is a member. A nonzero `origin` without a cluster means that the sender has restored a backup.
 
 use bytes::Bytes;
 use prost::Message;
@@ -12,23 +11,23 @@ use crate::types::{
     StateRequest,
 };
 
-/// Tells these messages from the gossip that shares their connections.
+/// The prefix that distinguishes discovery messages from gossip messages on the same connections.
 const PREFIX: &[u8] = b"mokv-found";
 /// The longest name or address, in bytes.
 const MAX_LABEL_BYTES: usize = 255;
 
-/// The request of a push-pull.
+/// The kinds of request that can arrive on a gossip push-pull connection.
 #[derive(Debug)]
 pub enum PushPull<'a> {
-    /// The full gossip state of a peer, or bytes that gossip will refuse.
+    /// The full gossip state of a peer. Unrecognized bytes also end up here, and gossip rejects them.
     Gossip(&'a [u8]),
     /// A request for the receiver's state.
     State(Box<StateRequest>),
-    /// A request to rebuild damaged data from the cluster.
+    /// A request from a server with corrupt data to rebuild that data from the cluster.
     Heal(HealRequest),
 }
 
-/// The encoding. The fields 4, 8, 9, 11, 22, 23 and 25 are reserved.
+/// The protobuf encoding of both discovery requests and replies. Tags 4, 8, 9, 11, 22, 23 and 25 are reserved.
 #[derive(Clone, PartialEq, Eq, Message)]
 struct Wire {
     #[prost(fixed64, tag = "1")]
@@ -43,6 +42,7 @@ struct Wire {
     cluster: u64,
     #[prost(bool, tag = "7")]
     has_leader: bool,
+    /// `hears_all_seeds` if the sender is searching for a cluster, and `seeds_lack_data` if it is a member.
     #[prost(bool, tag = "10")]
     sees_all: bool,
     #[prost(string, tag = "12")]
@@ -83,7 +83,7 @@ struct Wire {
     seeds: Vec<String>,
     #[prost(bool, tag = "33")]
     is_non_voter: bool,
-    // Do not reuse tag 34: outdated releases send it, and their push-pulls are still answered.
+    // Do not reuse tag 34: older releases send it, and this release still responds to their requests.
     #[prost(fixed64, repeated, tag = "35")]
     surviving: Vec<u64>,
     #[prost(message, optional, tag = "36")]
@@ -107,7 +107,7 @@ impl PushPull<'_> {
 }
 
 impl StateRequest {
-    /// Returns whether a push-pull has such a request. Servers of any two clusters may exchange it.
+    /// Returns whether the body of a push-pull is a discovery message. Unlike gossip, these may be exchanged between different clusters.
     #[must_use]
     pub fn is_in(bytes: &[u8]) -> bool {
         bytes.starts_with(PREFIX)
@@ -156,7 +156,7 @@ impl StateReply {
         Some(StateReply {
             consents: wire.consents,
             has_namesake: wire.has_namesake,
-            // A log of the sender's own cluster belongs to its state.
+            // The wire field has two uses. A log of another cluster is the reply's `forced_from`. A log of the sender's own cluster stays in the message, and becomes the sender's `forcing`.
             forced_from: wire.forces.take_if(|log| log.cluster != wire.cluster),
             reserved_id: reserves.then_some(wire.etcd_id),
             has_removed_requester: wire.has_removed_asker,
@@ -223,7 +223,7 @@ impl Wire {
         }
     }
 
-    /// Returns the sender, unless it takes part in ballots although no configuration could hold it.
+    /// Decodes the sender's description. Returns `None` if the sender takes part in bootstrap ballots, but its name or addresses would not fit in a configuration.
     fn into_sender(self) -> Option<ServerInfo> {
         let state = if self.cluster != 0 {
             ServerState::Member(MemberState {
