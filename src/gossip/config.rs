@@ -18,7 +18,7 @@ pub struct Identity {
     pub name: String,
     /// The cluster of this member; `None` before it has joined one.
     pub cluster: Option<ClusterId>,
-    /// The address as this member sees it, never `0.0.0.0`. The encoding of each update has it.
+    /// The IP address and port as this member sees them, never `0.0.0.0`. Every update about this member includes them.
     pub addr: SocketAddr,
     /// `host:port` for Raft peers, at most 255 bytes. The host may be a DNS name.
     pub peer_addr: String,
@@ -34,10 +34,9 @@ pub struct Identity {
 pub struct Config {
     /// The identity of this member.
     pub identity: Identity,
-    /// Hides this node from nodes without a cluster until it has one, so that they cannot make it a
-    /// founder of theirs.
+    /// If true, this node rejects gossip from nodes without a cluster until it has a cluster itself. Otherwise those nodes could discover it and bootstrap a new cluster with it as an initial member.
     pub is_hidden: bool,
-    /// The driver sends this node's packets over TCP, so a missing ack says nothing about UDP.
+    /// True if the driver sends this node's packets over TCP. A missing ack is then no evidence that UDP is blocked.
     pub is_tunnelled: bool,
     /// The protocol period of SWIM §3.1. This member probes one other member in each period.
     pub probe_interval_ms: u64,
@@ -46,8 +45,7 @@ pub struct Config {
     pub probe_timeout_ms: u64,
     /// The number of members that are asked to probe indirectly (k in SWIM §3.1).
     pub indirect_probes: usize,
-    /// Alpha of Lifeguard §IV-B. The shortest suspicion timeout is this many periods, times the
-    /// number of decimal digits of the cluster's size.
+    /// Alpha of Lifeguard §IV-B. The shortest suspicion timeout is this multiplier x the probe interval x the number of decimal digits in the member count.
     pub suspicion_multiplier: u64,
     /// Beta of Lifeguard §IV-B: the ratio of the longest suspicion timeout to the shortest.
     pub suspicion_max_factor: u64,
@@ -55,12 +53,11 @@ pub struct Config {
     pub gossip_interval_ms: u64,
     /// The number of members that receive each round of gossip packets.
     pub gossip_fanout: usize,
-    /// Lambda of SWIM §4.1. Each update is sent this many times, times the number of decimal digits
-    /// of the cluster's size.
+    /// Lambda of SWIM §4.1. The number of times that an update is sent is this multiplier x the number of decimal digits in the member count.
     pub transmit_multiplier: u32,
-    /// The interval at which the whole table is exchanged with one random member.
+    /// The interval at which this node exchanges its whole member table with one random member.
     pub push_pull_interval_ms: u64,
-    /// The time after which a dead or departed member is forgotten; at most `u32::MAX`.
+    /// The time after which a dead or left member is removed from the table; at most `u32::MAX`.
     pub forget_after_ms: u64,
     /// The maximum size of a datagram that this member sends, in bytes.
     pub packet_bytes: usize,
@@ -91,7 +88,7 @@ impl Config {
         }
     }
 
-    /// Gives a direct probe two round trips, and an indirect one three more.
+    /// Derives the probe timeout and interval from the measured round-trip time. A direct probe gets at least two round trips, and the rest of the period leaves three more for the indirect probes.
     pub(super) fn set_timing(&mut self, timing: &Timing) {
         self.probe_timeout_ms = MIN_PROBE_TIMEOUT_MS.max(timing.for_any_peer().reply_ms() * 2 / 3);
         self.probe_interval_ms = self.probe_timeout_ms * 5 / 2;
@@ -100,7 +97,7 @@ impl Config {
     /// Checks that every setting is within its documented limits.
     ///
     /// # Panics
-    /// When a setting is outside its limits. The command line validates user input before.
+    /// When a setting is outside its limits. The command line has already validated the values that users can set.
     pub(super) fn check(&self) {
         let Identity { id, name, addr, peer_addr, rpc_addr, .. } = &self.identity;
         assert!(id.0 != 0, "a node id is never zero");
@@ -108,6 +105,7 @@ impl Config {
         for label in [name, peer_addr, rpc_addr] {
             assert!(label.len() <= MAX_LABEL_BYTES, "the label {label:?} is too long");
         }
+
         assert!(self.probe_timeout_ms > 0, "the probe timeout is zero");
         assert!(self.probe_timeout_ms < self.probe_interval_ms, "the probe timeout is too long");
         assert!(self.suspicion_multiplier > 0, "the suspicion multiplier is zero");
@@ -115,6 +113,7 @@ impl Config {
             self.suspicion_max_factor > 0,
             "the longest suspicion timeout is less than the shortest"
         );
+
         assert!(self.gossip_interval_ms > 0, "the gossip interval is zero");
         assert!(self.transmit_multiplier > 0, "the transmit multiplier is zero");
         assert!(self.push_pull_interval_ms > 0, "the push-pull interval is zero");

@@ -1,14 +1,12 @@
-//! Selects the updates to send, and counts how often each was sent (SWIM §4.1, infection style).
+//! Queues the membership updates to piggyback on outgoing packets, and counts how often each was sent (SWIM §4.1; memberlist's `TransmitLimitedQueue`).
 //!
-//! A rumour is only the id of a member whose entry has changed. The update itself is read from the
-//! table when a packet is written. So no outdated update is sent, and there are never more rumours
-//! than members.
+//! A queued broadcast is only the id of a member whose entry has changed. The update itself is read from the member table when a packet is written. So an outdated update is never sent, and the queue has at most one broadcast per member.
 
 use std::collections::BTreeMap;
 
 use crate::types::NodeId;
 
-/// The rumours that are still to be sent with outgoing packets.
+/// The members whose latest update must still be piggybacked on outgoing packets.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Rumours {
     pending: BTreeMap<NodeId, Pending>,
@@ -18,18 +16,18 @@ pub(super) struct Rumours {
 #[derive(Clone, Copy, Debug)]
 struct Pending {
     transmits: u32,
-    /// Newer rumours have a greater serial.
+    /// The order of insertion: newer broadcasts have a greater serial number.
     serial: u64,
 }
 
 impl Rumours {
-    /// Adds a rumour about `id`, in place of an older one.
+    /// Queues a broadcast about member `id`. It replaces any older broadcast about that member, which resets the transmit count.
     pub(super) fn push(&mut self, id: NodeId) {
         self.pending.insert(id, Pending { transmits: 0, serial: self.next_serial });
         self.next_serial += 1;
     }
 
-    /// Returns the ids by the number of transmissions, least first, and then newest first.
+    /// Returns the queued member ids in sending order: fewest transmissions first, and newest first among equals.
     pub(super) fn in_order(&self) -> Vec<NodeId> {
         let mut ids: Vec<(Pending, NodeId)> =
             self.pending.iter().map(|(id, pending)| (*pending, *id)).collect();
@@ -37,7 +35,7 @@ impl Rumours {
         ids.into_iter().map(|(_, id)| id).collect()
     }
 
-    /// Counts one transmission of `id`, and removes the rumour after `limit` transmissions.
+    /// Counts one transmission of the broadcast about `id`, and removes the broadcast after `limit` transmissions.
     pub(super) fn transmitted(&mut self, id: NodeId, limit: u32) {
         if let Some(pending) = self.pending.get_mut(&id) {
             pending.transmits += 1;

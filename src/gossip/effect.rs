@@ -1,4 +1,4 @@
-//! Defines the effects that the driver executes, and queues them until it polls.
+//! Defines the effects that gossip asks its driver (the calling code) to execute, and queues them until the driver polls.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -31,17 +31,16 @@ pub enum Effect {
         /// The whole request.
         bytes: Bytes,
     },
-    /// A member is new, or any field of a known member except `since_ms` has changed. Several
-    /// changes between two polls are reported once. Forgetting a member is not reported.
+    /// A member was added, or a field of a known member other than `since_ms` has changed. Several changes between two polls are reported once. Removal from the member table is not reported.
     Changed(Member),
 }
 
 /// The queued effects. Changes are returned first, then messages in the order of their creation.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Outbox {
-    /// At most one for each member, so the table's limit bounds it.
+    /// The members that changed since the last poll. Each occurs once, so the size limit of the member table also bounds this set.
     changed: BTreeSet<NodeId>,
-    /// At most [`MAX_SENDS`]; never holds [`Effect::Changed`].
+    /// The messages to send, at most [`MAX_SENDS`]. Never contains [`Effect::Changed`].
     sends: VecDeque<Effect>,
 }
 

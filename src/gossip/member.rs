@@ -13,8 +13,7 @@
 //!   Left              j >= i       j >= i         j >= i       j >  i
 //! ```
 //!
-//! In the paper, a death is final. Here a greater incarnation overrides it, because a member that
-//! restarts with its data directory is the same member.
+//! In the SWIM paper, the dead state is final. Here a greater incarnation overrides it, because a member that restarts with its data directory keeps its id and must be able to rejoin.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -25,23 +24,22 @@ use crate::types::{ClusterId, NodeId};
 
 use super::config::Identity;
 
-/// The maximum incarnation of an accepted accusation; its refutation has the next one. Without this
-/// limit, a member could not refute an accusation with the incarnation `u64::MAX`. Incarnations
-/// begin at the wall clock in Unix milliseconds, which reaches this limit in the year 10889.
+/// The greatest incarnation that is accepted in a suspect, dead or left update. An alive update may be one higher, so that it can refute such an update.
+///
+/// Without this limit, a member could not refute an update with the incarnation `u64::MAX`. Incarnations begin at the wall clock in Unix milliseconds, which reaches this limit in the year 10889.
 pub(super) const MAX_INCARNATION: u64 = 1 << 48;
 
-/// The state of a member. At equal incarnations, the greater state takes precedence. The metrics
-/// have its name in lower case.
+/// The state of a member according to gossip. At equal incarnations, a later variant takes precedence over an earlier one. Metrics use the variant's name in lower case.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, AsRefStr, VariantArray)]
 #[strum(serialize_all = "snake_case")]
 pub enum State {
     /// The member answers probes, or has refuted a suspicion.
     Alive,
-    /// The member did not answer a probe, and may still refute that. It is counted and probed.
+    /// The member did not answer a probe, and may still refute the suspicion. It still counts as live and is still probed.
     Suspect,
     /// The suspicion timeout expired without a refutation.
     Dead,
-    /// The member announced that it leaves for good.
+    /// The member announced that it is leaving the cluster permanently.
     Left,
 }
 
@@ -65,15 +63,15 @@ pub struct Member {
     pub name: String,
     /// The cluster that the member reports.
     pub cluster: Option<ClusterId>,
-    /// The address as the member itself sees it. Others may not reach it there.
+    /// The IP address and port as the member itself sees them. Other members may not be able to reach this address.
     pub addr: SocketAddr,
     /// `host:port` for Raft peers.
     pub peer_addr: String,
     /// `host:port` for clients.
     pub rpc_addr: String,
-    /// The version of the member's own data: the fields above are fixed for one incarnation.
+    /// The SWIM incarnation number, which only the member itself raises. The name, cluster and addresses do not change within one incarnation.
     pub incarnation: u64,
-    /// The state of the member, as far as this node knows.
+    /// The state of the member, according to the latest update that this node has merged.
     pub state: State,
     /// The time at which this node learned of `state`, on this node's clock.
     pub since_ms: u64,
@@ -89,21 +87,19 @@ pub(super) struct Metadata {
     pub(super) rpc_addr: String,
 }
 
-/// A state, with the data that is sent with it.
+/// The state that an update reports for a member, with the extra data that is sent for that state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     Alive,
-    /// `accusers` are the members whose own probes of the suspect failed: at least one, at most
-    /// [`MAX_ACCUSERS`](super::limits::MAX_ACCUSERS).
+    /// The member is suspected by the listed members, whose own probes of it failed. There is at least one, and at most [`MAX_ACCUSERS`](super::limits::MAX_ACCUSERS).
     Suspect {
         accusers: BTreeSet<NodeId>,
     },
-    /// `forget_in_ms` is the remaining time until the death is forgotten. Forwarding never extends
-    /// it, so members cannot keep the entry alive by sending it to each other.
+    /// The member is dead. `forget_in_ms` is the time left until its entry is removed from the member table. Forwarding the update never extends that time, so nodes cannot keep the entry forever by sending it to each other.
     Dead {
         forget_in_ms: u32,
     },
-    /// As with `Dead`.
+    /// The member has left. `forget_in_ms` is the time left until its entry is removed from the member table.
     Left {
         forget_in_ms: u32,
     },
@@ -137,7 +133,7 @@ impl Update {
         (self.incarnation, self.verdict.state())
     }
 
-    /// Returns true if the update reports a death or departure that should be forgotten by now.
+    /// Returns true if the update reports a dead or left member whose retention time has run out.
     pub(super) fn is_expired(&self) -> bool {
         match self.verdict {
             Verdict::Alive | Verdict::Suspect { .. } => false,
@@ -163,7 +159,7 @@ impl Update {
 }
 
 impl Member {
-    /// Returns this node's own entry at its start.
+    /// Returns the table entry with which this node starts: alive, with the configured identity.
     pub(super) fn starting(identity: Identity, now_ms: u64) -> Member {
         let Identity { id, name, cluster, addr, peer_addr, rpc_addr, incarnation } = identity;
         let state = State::Alive;

@@ -1,4 +1,4 @@
-//! Defines the messages between members, and the reasons for refusing one.
+//! Defines the gossip messages, and the errors for which a received message is rejected.
 
 use std::net::SocketAddr;
 
@@ -8,14 +8,14 @@ use crate::types::{ClusterId, NodeId};
 
 use super::member::Update;
 
-/// The sender of a message. Every message carries it, so that clusters never mix by accident.
+/// The node id and cluster id of a message's sender. Every message carries them, so that the receiver can reject gossip from another cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Sender {
     pub(super) id: NodeId,
     pub(super) cluster: Option<ClusterId>,
 }
 
-/// A datagram: at most one step of a probe, and as many updates as fit.
+/// A datagram: at most one probe message (ping, ping-req, ack or nack), and as many piggybacked updates as fit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Packet {
     pub(super) sender: Sender,
@@ -23,16 +23,16 @@ pub(super) struct Packet {
     pub(super) updates: Vec<Update>,
 }
 
-/// A step of a probe (SWIM §3.1). The sender chooses `seq`, and the answer repeats it.
+/// The probe message of a packet (SWIM §3.1). The prober chooses `seq`, and the ack or nack repeats it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Body {
-    /// Requests an ack. Only `target` may answer: another member may have its address by now.
+    /// Requests an ack. Only `target` may respond, because another member may have taken over the target's address.
     Ping { seq: u32, target: NodeId },
     /// Asks the receiver to ping `target` at `addr` on behalf of the sender.
     PingReq { seq: u32, target: NodeId, addr: SocketAddr },
-    /// Confirms that the target of a ping is alive. A helper forwards it to the origin.
+    /// Confirms that the target of a ping is alive. In an indirect probe, the relaying member forwards the ack to the sender of the ping-req.
     Ack { seq: u32 },
-    /// Tells the origin that the helper is alive but has no ack from the target (Lifeguard §IV-A).
+    /// Responds to a ping-req: the relaying member is reachable, but has no ack from the target (Lifeguard §IV-A).
     Nack { seq: u32 },
     /// Carries only updates.
     Gossip,
@@ -45,7 +45,7 @@ pub(super) enum Half {
     Reply,
 }
 
-/// A stream message: all updates that the sender has and the receiver may see.
+/// A full state sync over a stream: the sender's member table, without members of clusters other than the receiver's.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct PushPull {
     pub(super) half: Half,
@@ -53,7 +53,7 @@ pub(super) struct PushPull {
     pub(super) updates: Vec<Update>,
 }
 
-/// The reason why a message was refused. A refused message has no effect.
+/// The reason why a message was rejected. A rejected message has no effect.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum PacketError {
     /// The message ends before it is complete.
@@ -67,7 +67,7 @@ pub enum PacketError {
         /// The maximum size.
         limit: usize,
     },
-    /// The message is damaged, or is not a gossip message.
+    /// The message is corrupt, or is not a gossip message.
     #[error("the message has the checksum {found:08x}, expected {computed:08x}")]
     Checksum {
         /// The checksum in the message.
@@ -84,7 +84,7 @@ pub enum PacketError {
     /// A field has an invalid value.
     #[error("the message's {0} is invalid")]
     Field(&'static str),
-    /// The sender has this node's id: the node dialled itself, or its data directory was copied.
+    /// The sender has this node's id: the node dialed itself, or its data directory was copied.
     #[error("the message carries this node's own id: is a data directory used twice?")]
     OwnId,
     /// Another process runs with this node's identity, and started before this one.
@@ -99,7 +99,7 @@ pub enum PacketError {
         /// The member that was pinged.
         target: NodeId,
     },
-    /// The sender has no cluster, and this node is [hidden](super::Config::is_hidden) from it.
+    /// The sender has no cluster, and this node is configured to [reject such nodes](super::Config::is_hidden) until it has joined a cluster.
     #[error("the sender has no cluster, and this node only joins an existing one")]
     Hidden,
     /// The sender belongs to another cluster.

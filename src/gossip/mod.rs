@@ -22,21 +22,15 @@
 //!     |<---------------ack--|          |      b is alive
 //! ```
 //!
-//! `table` draws the states of a member, and `wire` the message format.
+//! The `table` module documents the state transitions of a member, and `wire` the message format.
 //!
-//! **A node that stalls does not accuse others** (the point of Lifeguard). The local `health` score
-//! slows down a node that sees failures everywhere. A node that is called much later than it
-//! requested first postpones all its deadlines, because acks may still wait unread in its socket.
+//! **A slow node does not suspect healthy members** (the purpose of Lifeguard). The local `health` score lengthens the timeouts of a node whose probes keep failing. If a node is called much later than its deadline, it first postpones all its deadlines, because acks may still wait unread in its socket.
 //!
-//! **Dead members are still pinged**, one random one in each period, and told that they count as
-//! dead. So the halves of a healed partition find each other again.
+//! **Dead members are still pinged**, one random member in each period. The ping reports that the member is marked dead, so a running member can refute that. This reconnects the two sides of a healed partition.
 //!
-//! **Members are reached by the addresses that they advertise**, which the driver resolves. Only an
-//! answer goes to the address that its question came from.
+//! **Messages go to the address that a member advertises**, which the driver (the calling code) resolves. Only a response goes to the source address of its request.
 //!
-//! **Clusters do not mix.** Every message has its sender's cluster, and every update that of its
-//! member. Different clusters refuse each other. A node without a cluster may talk to all,
-//! unless it is [hidden](Config::is_hidden).
+//! **Clusters stay separate.** Every message carries its sender's cluster id, and every update the cluster id of its member. Nodes reject messages from other clusters. A node without a cluster may gossip with any node, unless it is [hidden](Config::is_hidden).
 //!
 //! Deliberately missing: a clock (the caller passes a monotonic `now_ms`), randomness beyond the
 //! seed, I/O (the driver executes the effects) and authentication (the network is trusted, as for
@@ -92,7 +86,7 @@ mod tests {
         Gossip::new(Config::lan(identity(id), id), 0)
     }
 
-    /// Returns two nodes that know each other, at 100 ms.
+    /// Returns two nodes that have each other in their member tables, with the clock at 100 ms.
     fn pair() -> (Gossip, Gossip) {
         let mut one = node(1);
         let mut two = node(2);
@@ -104,7 +98,7 @@ mod tests {
         (drained(one), drained(two))
     }
 
-    /// Returns two processes with the identity of node 1; the second started later, elsewhere.
+    /// Returns two processes with the identity of node 1. The second one started later, at another address.
     fn duplicates() -> (Gossip, Gossip) {
         let first = node(1);
         let mut copy = identity(1);

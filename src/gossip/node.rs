@@ -1,4 +1,4 @@
-//! The state of one member, and its inputs. `cycle`, `merge` and `push_pull` have its further steps.
+//! Defines the [`Gossip`] state machine: its state, its inputs and how it builds packets. Its other methods are in `cycle` (timers), `merge` (updates) and `push_pull` (full state sync).
 
 use crate::prng::Prng;
 use crate::types::{ClusterId, NodeId, Timing};
@@ -51,7 +51,7 @@ pub struct Counts {
 }
 
 impl Gossip {
-    /// Creates a node that knows only itself.
+    /// Creates a node whose member table contains only itself.
     ///
     /// # Panics
     /// When a setting of `config` is outside its documented limits.
@@ -59,13 +59,16 @@ impl Gossip {
     pub fn new(config: Config, now_ms: u64) -> Gossip {
         config.check();
         let mut prng = Prng::new(config.seed);
-        // Random offsets keep nodes that start together from probing and exchanging tables in step.
+
+        // Random offsets prevent nodes that start together from all probing and exchanging tables at the same time.
         let prober = Prober::new(now_ms + prng.below(config.probe_interval_ms));
         let next_gossip_ms = now_ms + prng.below(config.gossip_interval_ms);
         let next_push_pull_ms = now_ms + prng.below(config.push_pull_interval_ms);
+
         let own = Member::starting(config.identity.clone(), now_ms);
         let mut rumours = Rumours::default();
         rumours.push(own.id);
+
         Gossip {
             table: Table::new(own),
             rumours,
@@ -85,8 +88,7 @@ impl Gossip {
         }
     }
 
-    /// Requests the table of each seed. Call it again, with names resolved anew, while
-    /// [`is_alone`](Gossip::is_alone) returns true.
+    /// Starts a push-pull exchange with each seed. While [`is_alone`](Gossip::is_alone) returns true, the driver should resolve the seeds' names again and repeat this call.
     pub fn join(&mut self, seeds: &[String], now_ms: u64) {
         self.forgive_stall(now_ms);
         let own = self.config.identity.peer_addr.clone();
@@ -95,7 +97,7 @@ impl Gossip {
         }
     }
 
-    /// Returns true if this node knows no other member that is alive or suspect.
+    /// Returns true if the member table has no other member that is alive or suspect.
     #[must_use]
     pub fn is_alone(&self) -> bool {
         self.table.others(State::is_live).is_empty()
@@ -120,8 +122,7 @@ impl Gossip {
         }
     }
 
-    /// Announces that this node leaves for good. The node continues to answer and gossip until the
-    /// driver stops it.
+    /// Announces that this node is leaving the cluster permanently. The node continues to answer pings and to gossip until the driver stops it.
     pub fn leave(&mut self, now_ms: u64) {
         self.forgive_stall(now_ms);
         if self.table.own().state != State::Left {
@@ -137,8 +138,7 @@ impl Gossip {
         &self.config.identity.name
     }
 
-    /// Returns the time at which [`tick`](Gossip::tick) must be called, on the clock of `now_ms`. A
-    /// call that is late by more than half a probe timeout counts as a stall.
+    /// Returns the time at which [`tick`](Gossip::tick) must be called, on the clock of `now_ms`. If the call is late by more than half a probe timeout, this node treats the delay as a stall of its own process and postpones its timeouts.
     #[must_use]
     pub fn next_deadline_ms(&self) -> u64 {
         let always = [self.prober.deadline_ms(), self.next_gossip_ms, self.next_push_pull_ms];
@@ -150,11 +150,13 @@ impl Gossip {
     /// Executes all work that is due. Calling it early is harmless.
     pub fn tick(&mut self, now_ms: u64) {
         self.forgive_stall(now_ms);
+
         self.ask_helpers_when_due(now_ms);
         self.next_period_when_due(now_ms);
         self.send_nacks(now_ms);
         self.expire_suspects(now_ms);
         self.table.forget(now_ms);
+
         if now_ms >= self.next_gossip_ms {
             self.next_gossip_ms = now_ms + self.config.gossip_interval_ms;
             self.gossip_round(now_ms);
@@ -168,17 +170,19 @@ impl Gossip {
     /// Handles a datagram.
     ///
     /// # Errors
-    /// When the datagram is damaged, has another version, cluster or kind, or is meant for another
+    /// When the datagram is corrupt, has another version, cluster or kind, or is meant for another
     /// member. It then has no effect; the driver may log it.
     pub fn packet(&mut self, from: &str, bytes: &[u8], now_ms: u64) -> Result<(), PacketError> {
         self.forgive_stall(now_ms);
         let Packet { sender, body, updates } = wire::decode_packet(bytes)?;
         self.check_sender(sender)?;
+
         if let Body::Ping { target, .. } = body
             && target != self.table.own().id
         {
             return Err(PacketError::NotForUs { target });
         }
+
         self.merge_all(updates, now_ms);
         self.answer(from, sender.id, body, now_ms);
         Ok(())
@@ -187,7 +191,7 @@ impl Gossip {
     /// Returns the next effect for the driver, or `None` if there is none.
     pub fn poll(&mut self) -> Option<Effect> {
         while let Some(id) = self.outbox.pop_changed() {
-            // The member may have been forgotten since.
+            // The member may have been removed from the table since it changed.
             if let Some(member) = self.table.get(id) {
                 return Some(Effect::Changed(member.clone()));
             }
@@ -195,7 +199,7 @@ impl Gossip {
         self.outbox.pop_send()
     }
 
-    /// Returns all members by id, including this node and the dead and departed ones.
+    /// Returns all members by id, including this node and the dead and left ones.
     pub fn members(&self) -> impl Iterator<Item = &Member> {
         self.table.members()
     }
@@ -214,24 +218,24 @@ impl Gossip {
         self.refused_updates
     }
 
-    /// Returns the round trip to each live member, and that member.
+    /// Returns the estimated round-trip time in ms and the id of each live member that has been measured.
     pub fn round_trips(&self) -> impl Iterator<Item = (u64, NodeId)> {
         self.round_trips.all()
     }
 
-    /// Returns the number of the last ping that a live member has answered, and its round trip in ms.
+    /// Returns the sequence number of the last probe that a live member has acked, and its round-trip time in ms.
     #[must_use]
     pub fn last_round_trip(&self, id: NodeId) -> Option<(u32, u64)> {
         self.round_trips.last(id)
     }
 
-    /// Returns the pings over UDP that a member has not answered, or `None` if there are none.
+    /// Returns the UDP pings that a member has not acked. Returns `None` if there are none, or if packets are sent over TCP.
     #[must_use]
     pub fn udp_silence(&self, id: NodeId) -> Option<Silence> {
         if self.config.is_tunnelled { None } else { self.silences.get(id) }
     }
 
-    /// Forgets those pings, because the member may have been down. Changes no probe and no suspicion.
+    /// Resets the count of a member's unacked pings. The caller does this when the member may have been down, because missing acks are then no evidence that UDP is blocked. Probes and suspicions are not affected.
     pub fn excuse_silence(&mut self, id: NodeId) {
         self.silences.end(id);
     }
@@ -247,9 +251,9 @@ impl Gossip {
         self.counts
     }
 
-    /// Postpones all deadlines if the driver called late. During the stall this node could not
-    /// receive acks, so their absence proves nothing. Probes, relays and suspicions get another
-    /// probe timeout, in which the driver can read the packets that wait in the sockets.
+    /// Postpones all deadlines if the driver calls much later than it should have.
+    ///
+    /// While the process was stalled it could not read acks, so it would wrongly suspect healthy members. Probes, relayed probes and suspicions get the lost time plus one probe timeout, in which the driver can read the packets that wait in the sockets.
     pub(super) fn forgive_stall(&mut self, now_ms: u64) {
         let late_ms = now_ms.saturating_sub(self.next_deadline_ms());
         if late_ms > self.config.probe_timeout_ms / 2 {
@@ -257,21 +261,24 @@ impl Gossip {
             self.prober.postpone(grace_ms);
             self.relays.postpone(grace_ms);
             self.table.postpone(grace_ms);
+
             self.next_gossip_ms += late_ms;
             self.next_push_pull_ms += late_ms;
             self.health.worsen();
             self.round_trips.stalled(late_ms);
 
-            // The dead are forgotten on time, or a machine that was suspended would gossip of them again.
+            // The expiry of dead members is not postponed. Otherwise a machine that resumes from suspend would gossip about members that all other nodes have already removed.
             self.table.forget(now_ms);
         }
     }
 
+    /// Rejects a sender that has this node's id or belongs to another cluster. A hidden node also rejects senders without a cluster.
     pub(super) fn check_sender(&self, sender: Sender) -> Result<(), PacketError> {
         let own = self.table.own();
         if sender.id == own.id {
             return Err(PacketError::OwnId);
         }
+
         match (sender.cluster, own.cluster) {
             (Some(theirs), Some(ours)) if theirs != ours => {
                 Err(PacketError::ForeignCluster { node: sender.id, theirs, ours })
@@ -285,6 +292,7 @@ impl Gossip {
         self.config.is_hidden && self.table.own().cluster.is_none()
     }
 
+    /// Handles the ping, ping-req, ack or nack of a packet that came from the address `from`.
     fn answer(&mut self, from: &str, sender: NodeId, body: Body, now_ms: u64) {
         match body {
             Body::Ping { seq, .. } => self.send(from.to_owned(), sender, Body::Ack { seq }, now_ms),
@@ -307,10 +315,10 @@ impl Gossip {
         }
     }
 
-    /// Sends a packet to the member `whom`, and fills it with updates.
+    /// Sends a packet to a member at the address `to`, and piggybacks as many updates as fit.
     pub(super) fn send(&mut self, to: String, whom: NodeId, body: Body, now_ms: u64) {
         if to == self.config.identity.peer_addr {
-            // Another member had this node's address before, and is not reachable there.
+            // The receiver is a former member whose address this node has taken over. The packet would only come back to this node.
             return;
         }
 
@@ -321,8 +329,12 @@ impl Gossip {
 
         let mut writer = wire::Writer::packet(self.as_sender(), body, self.config.packet_bytes);
         let cluster = receiver.and_then(|member| member.cluster);
+
+        // Write the mandatory updates first, and remember which of them fit.
         let mut told = self.always_told(receiver, body);
         told.retain(|id| self.table.update(*id, now_ms).is_some_and(|update| writer.push(&update)));
+
+        // Fill the rest of the packet with queued broadcasts.
         let limit = self.config.transmit_multiplier * config::scale(self.table.live_count());
         for id in self.rumours.in_order() {
             let Some(update) = self.table.update(id, now_ms) else {
@@ -336,12 +348,13 @@ impl Gossip {
                 self.rumours.transmitted(id, limit);
             }
         }
+
         self.outbox.packet(to, writer.finish());
     }
 
-    /// Returns the members that a packet describes even without news. A receiver that is not alive
-    /// in the table is described first, so that it can refute that (the buddy system, Lifeguard
-    /// §IV-C). A ping describes its sender, so after one pass of probes all know this node.
+    /// Returns the members whose updates a packet includes even if no broadcast is queued for them.
+    ///
+    /// If the receiver is not alive in the member table, its own update comes first, so that it can refute that state (the buddy system, Lifeguard §IV-C). A ping also includes the sender's update, so every member has an entry for this node after one pass of probes.
     fn always_told(&self, receiver: Option<&Member>, body: Body) -> Vec<NodeId> {
         let accused = receiver.filter(|member| member.state != State::Alive);
         let own = match body {
@@ -351,6 +364,7 @@ impl Gossip {
         accused.map(|member| member.id).into_iter().chain(own).collect()
     }
 
+    /// Queues a broadcast of this node's own entry, and reports the change to the driver.
     pub(super) fn spread_own(&mut self) {
         let own = self.table.own().id;
         self.rumours.push(own);

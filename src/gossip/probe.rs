@@ -23,10 +23,9 @@ use super::limits::MAX_MEMBERS;
 /// The order of the probes, and the current probe.
 #[derive(Clone, Debug)]
 pub(super) struct Prober {
-    /// The members of this pass, without duplicates, at most [`MAX_MEMBERS`]. Some may no longer be
-    /// live.
+    /// The members to probe in the current round-robin pass, in order. There are no duplicates, and at most [`MAX_MEMBERS`]. Some may no longer be live.
     pass: Vec<NodeId>,
-    /// The number of members at the front of `pass` that had their turn.
+    /// The number of members at the front of the list that this pass has already probed or skipped.
     done: usize,
     period_ends_ms: u64,
     probe: Option<Probe>,
@@ -39,8 +38,7 @@ struct Probe {
     stage: Stage,
 }
 
-/// The probed member, at the incarnation that was known when the probe began. If the target has
-/// refuted or moved since, the failed probe says nothing about its new incarnation.
+/// The probed member, with its incarnation when the probe began. If the member has raised its incarnation since, a failed probe must not make the new incarnation a suspect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Target {
     pub(super) id: NodeId,
@@ -49,9 +47,9 @@ pub(super) struct Target {
 
 #[derive(Clone, Debug)]
 enum Stage {
-    /// The target itself may still answer in time.
+    /// Only the target was pinged. Indirect probes start if it has not acked by `until_ms`.
     Direct { until_ms: u64 },
-    /// Helpers were asked. `silent` are those that sent neither an ack nor a nack.
+    /// A ping-req was sent to each of `helpers`. The second set has the helpers that have sent neither an ack nor a nack yet.
     Indirect { helpers: BTreeSet<NodeId>, silent: BTreeSet<NodeId> },
 }
 
@@ -59,7 +57,7 @@ enum Stage {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Failure {
     pub(super) target: Target,
-    /// The number of helpers that sent neither an ack nor a nack.
+    /// The number of members that were sent a ping-req, and returned neither an ack nor a nack.
     pub(super) missing_nacks: usize,
 }
 
@@ -69,7 +67,7 @@ impl Prober {
         Prober { pass: Vec::new(), done: 0, period_ends_ms: first_ms, probe: None }
     }
 
-    /// Returns the time at which to ask for help or to end the period.
+    /// Returns the next deadline: the start of the indirect probes, or the end of the period.
     pub(super) fn deadline_ms(&self) -> u64 {
         let help_ms = self.probe.as_ref().and_then(Probe::direct_until_ms);
         help_ms.map_or(self.period_ends_ms, |help_ms| help_ms.min(self.period_ends_ms))
@@ -92,18 +90,20 @@ impl Prober {
                 return Some(candidate);
             }
         }
+
+        // The pass is complete: start the next one, in a new random order.
         self.pass = live();
         prng.shuffle(&mut self.pass);
         self.done = self.pass.len().min(1);
         self.pass.first().copied()
     }
 
-    /// Inserts a new member into this pass at a random position (§4.3). If the pass is full, the
-    /// member waits for the next one.
+    /// Inserts a new member into the current round-robin pass at a random position (SWIM §4.3). If the list is full, the member is first probed in the next pass.
     pub(super) fn insert(&mut self, id: NodeId, prng: &mut Prng) {
         if self.pass.contains(&id) || self.pass.len() >= MAX_MEMBERS {
             return;
         }
+
         let at = prng.below(self.pass.len() as u64 + 1) as usize;
         self.pass.insert(at, id);
         if at < self.done {
@@ -154,7 +154,7 @@ impl Prober {
         answered
     }
 
-    /// Handles a nack: the helper is reachable, but has no ack from the target.
+    /// Handles a nack: the member that was sent a ping-req is reachable, but has no ack from the target.
     pub(super) fn nack(&mut self, seq: u32, sender: NodeId) {
         if let Some(Probe { seq: own, stage: Stage::Indirect { silent, .. }, .. }) = &mut self.probe
             && *own == seq

@@ -1,5 +1,4 @@
-//! Exchanges whole tables over a stream, to join a cluster and to repair missed updates. The
-//! receiver merges the request before it replies, so both nodes have the same table afterwards.
+//! Exchanges whole member tables over a stream (memberlist's push-pull), to join a cluster and to repair missed updates. The receiver merges the request before it replies, so both nodes have the same table afterwards.
 
 use bytes::Bytes;
 
@@ -11,12 +10,12 @@ use super::node::Gossip;
 use super::wire::{self, Writer};
 
 impl Gossip {
-    /// Handles a request from a stream. Returns the reply for the same stream. A sender with
-    /// this node's identity also gets a reply, which tells it whether it has dialed itself, or which of
-    /// the two started first.
+    /// Handles a push-pull request, and returns the reply to send on the same stream.
+    ///
+    /// If the sender has this node's id, the reply contains only this node's address and start time. From those, the sender determines whether it has dialed itself or a duplicate process, and which of the two processes started first.
     ///
     /// # Errors
-    /// When the request is damaged, has another version or cluster, or is a reply. It then has no
+    /// When the request is corrupt, has another version or cluster, or is a reply. It then has no
     /// effect, and the driver closes the stream.
     pub fn push_pull_request(&mut self, bytes: &[u8], now_ms: u64) -> Result<Bytes, PacketError> {
         self.forgive_stall(now_ms);
@@ -24,22 +23,24 @@ impl Gossip {
         if half == Half::Reply {
             return Err(PacketError::Field("half of the exchange"));
         }
+
         if sender.id == self.config.identity.id {
             if let Some(at) = self.earlier_duplicate(sender, &updates) {
-                // The request says that the other process started first. Only a reply proves it.
+                // The request claims that the other process started first. Only a reply counts as proof of a duplicate, so send that process a request of our own.
                 self.ask_duplicate(at, now_ms);
             }
             return Ok(self.introduction(Half::Reply, now_ms));
         }
+
         self.check_sender(sender)?;
         self.merge_all(updates, now_ms);
         Ok(self.whole_table(Half::Reply, sender.cluster, now_ms))
     }
 
-    /// Handles the reply to a request of this node. Returns the sender, which may be this node, and its cluster.
+    /// Handles the reply to this node's push-pull request. Returns the id and cluster of the sender, which is this node itself if it dialed its own address.
     ///
     /// # Errors
-    /// When it is damaged, has another version or cluster, or is a request. It then has no effect.
+    /// When the reply is corrupt, has another version or cluster, is a request, or comes from an older process with this node's identity. It then has no effect.
     pub fn push_pull_reply(
         &mut self,
         bytes: &[u8],
@@ -50,18 +51,21 @@ impl Gossip {
         if half == Half::Request {
             return Err(PacketError::Field("half of the exchange"));
         }
+
         if let Some(at) = self.earlier_duplicate(sender, &updates) {
             return Err(PacketError::Duplicate { at });
         }
+
         match self.check_sender(sender) {
             Err(PacketError::Hidden | PacketError::OwnId) => return Ok((sender.id, None)),
             checked => checked?,
         }
+
         self.merge_all(updates, now_ms);
         Ok((sender.id, sender.cluster))
     }
 
-    /// Asks the process at `to` whether it also runs with this node's identity.
+    /// Sends a push-pull request to the address `to`, to find out whether the process there also runs with this node's identity.
     pub(super) fn ask_duplicate(&mut self, to: String, now_ms: u64) {
         let request = self.introduction(Half::Request, now_ms);
         self.outbox.push_pull(to, request);
@@ -84,8 +88,9 @@ impl Gossip {
         self.elsewhere(update).filter(|_| update.incarnation < own.incarnation)
     }
 
-    /// Returns the address in an update about this node, unless it is this node's. A copy of a machine
-    /// may advertise the same name, and see another address behind it.
+    /// Returns the address in an update about this node, if that address differs from this node's own.
+    ///
+    /// Compares the advertised peer address first, and then the socket address: a cloned machine may advertise the same host name while it has another IP address.
     pub(super) fn elsewhere(&self, update: &Update) -> Option<String> {
         let own = &self.config.identity;
         let other = &update.metadata;
@@ -101,7 +106,7 @@ impl Gossip {
         self.next_push_pull_ms = self.next_push_pull_ms.min(retry_ms);
     }
 
-    /// Requests the table of the node at `to`; `cluster` is its cluster, if known.
+    /// Starts a push-pull exchange with the node at `to`; `cluster` is that node's cluster, if known. A hidden node sends no updates, so that the receiver does not add it to its member table.
     pub(super) fn request_push_pull(
         &mut self,
         to: String,

@@ -172,7 +172,7 @@ fn a_node_survives_any_packet_and_stays_alive_in_its_own_table() {
             for _ in 0..prng.below(4) {
                 assert!(writer.push(&any_claim(&mut prng)));
             }
-            // A refusal is a valid result. The test looks for panics and broken invariants.
+            // The node may reject the packet. The test only looks for panics and broken invariants.
             let _ = gossip.packet(&at(prng.below(6)), &writer.finish(), now_ms);
             gossip.tick(now_ms);
             assert!(gossip.next_deadline_ms() > now_ms, "seed {seed}: the deadline is in the past");

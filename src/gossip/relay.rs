@@ -1,8 +1,7 @@
-//! Pings members on behalf of others: the helper's side of an indirect probe (SWIM §3.1, with the
-//! nacks of Lifeguard §IV-A).
+//! Pings members on behalf of other members: the helper's side of an indirect probe (SWIM §3.1, with the nacks of Lifeguard §IV-A). The requester sends a ping-req to a helper when its own ping of the target has timed out.
 //!
 //! ```text
-//!   origin            helper            target
+//!  requester          helper            target
 //!     | ping-req seq=5   |                 |
 //!     |----------------->| ping seq=90     |
 //!     |                  |---------------->|
@@ -15,11 +14,10 @@ use std::collections::BTreeMap;
 
 use crate::types::NodeId;
 
-/// The maximum number of concurrent relayed probes. Further requests get a nack at once: this node
-/// is reachable, and has no ack from the target.
+/// The maximum number of concurrent relayed probes. A ping-req beyond the limit gets a nack at once, which correctly reports that this node is reachable and has no ack from the target.
 const MAX_RELAYS: usize = 256;
 
-/// The member that asked for a probe, and its sequence number.
+/// The member that sent a ping-req, and the sequence number that the ack or nack to it must carry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Origin {
     pub(super) addr: String,
@@ -27,7 +25,7 @@ pub(super) struct Origin {
     pub(super) seq: u32,
 }
 
-/// The relayed probes, by this node's own sequence number.
+/// The probes that this node runs for other members, keyed by the sequence number of this node's own ping.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Relays {
     relays: BTreeMap<u32, Relay>,
@@ -37,7 +35,7 @@ pub(super) struct Relays {
 struct Relay {
     origin: Origin,
     target: NodeId,
-    /// `None` after the nack was sent.
+    /// The time at which to send a nack if the target has not acked. `None` after the nack was sent.
     nack_at_ms: Option<u64>,
     expires_ms: u64,
 }
@@ -56,13 +54,13 @@ impl Relays {
             return false;
         }
         let nack_at_ms = Some(now_ms + timeout_ms * 4 / 5);
-        // By then the probe period of a healthy origin has ended.
+        // After four probe timeouts, a healthy requester's probe period has ended, so a later ack would be useless to it.
         let expires_ms = now_ms + 4 * timeout_ms;
         self.relays.insert(seq, Relay { origin, target, nack_at_ms, expires_ms });
         true
     }
 
-    /// Handles an ack. Returns the origin to which it must be forwarded.
+    /// Handles an ack. If it completes a relayed probe, returns the requester to which the ack must be forwarded.
     pub(super) fn ack(&mut self, seq: u32, sender: NodeId) -> Option<Origin> {
         if self.relays.get(&seq)?.target != sender {
             return None;
@@ -70,7 +68,7 @@ impl Relays {
         self.relays.remove(&seq).map(|relay| relay.origin)
     }
 
-    /// Returns the origins to which a nack is due, and drops the expired probes.
+    /// Returns the requesters to which a nack is now due, each only once, and drops the expired probes.
     pub(super) fn nacks(&mut self, now_ms: u64) -> Vec<Origin> {
         let mut nacks = Vec::new();
         for relay in self.relays.values_mut() {

@@ -1,21 +1,22 @@
-//! Measures the round trips to other members by their acks, also by those that come too late for a probe.
+//! Estimates the round-trip time to other members from their acks, including acks that arrive after the probe has timed out.
 //!
-//! The estimate is the lesser of a member's last two samples, so one delay does not count. A paused
-//! member answers all its pings at once, and that gives one sample. An ack that may have waited for this
-//! node moves the estimate only as far as it proves.
+//! Three rules keep pauses from inflating the estimate:
+//! - The estimate is the smaller of a member's last two samples, so a single delay is ignored.
+//! - A member that resumes from a pause acks all its pings at once. Only the first of those acks gives a sample.
+//! - If this node stalled, the ack may have waited in its socket. The true round trip then lies between the measured time minus the stall and the measured time. The sample is the value in that range that is closest to the previous sample.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use crate::types::NodeId;
 
-/// The most pings that wait for their ack.
+/// The maximum number of unacked pings that are tracked. Beyond it, the oldest is dropped.
 const MAX_PINGS: usize = 64;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct RoundTrips {
-    /// Oldest first.
+    /// The pings that wait for an ack, oldest first.
     pings: VecDeque<Ping>,
-    /// The last two samples of each member, and the number of the ping of the last one.
+    /// For each member: its last two samples in ms, older first, and the sequence number of the ping that gave the newer sample.
     samples: BTreeMap<NodeId, ([u64; 2], u32)>,
 }
 
@@ -24,7 +25,7 @@ struct Ping {
     seq: u32,
     target: NodeId,
     sent_ms: u64,
-    /// The longest stall of this node since then. The ack is read after the stall in which it arrives.
+    /// The longest stall of this node since the ping was sent. An ack that arrives during a stall is read when the stall ends, so it waited at most this long.
     stall_ms: u64,
 }
 
@@ -39,15 +40,19 @@ impl RoundTrips {
     pub(super) fn acked(&mut self, seq: u32, sender: NodeId, now_ms: u64) {
         let ping = self.pings.iter().find(|ping| (ping.seq, ping.target) == (seq, sender));
         let Some(&Ping { sent_ms, stall_ms, .. }) = ping else { return };
+
+        // A member that resumes from a pause acks all its pings at once. Drop the other pings, so that the pause gives only one sample.
         self.pings.retain(|ping| ping.target != sender);
+
         let (samples, last) = self.samples.entry(sender).or_default();
+        // Up to `stall_ms` of the measured time may be this node's own stall. Within that range, stay as close as possible to the previous sample.
         let took_ms = now_ms.saturating_sub(sent_ms);
         let sample_ms = samples[1].clamp(took_ms.saturating_sub(stall_ms), took_ms);
         *samples = [samples[1], sample_ms];
         *last = seq;
     }
 
-    /// Notes that this node did not run for this time.
+    /// Records that this node's process did not run for `stall_ms`, which may have delayed the acks of all pending pings.
     pub(super) fn stalled(&mut self, stall_ms: u64) {
         self.pings.iter_mut().for_each(|ping| ping.stall_ms = ping.stall_ms.max(stall_ms));
     }
@@ -61,7 +66,7 @@ impl RoundTrips {
         self.samples.get(&id).map(|([_, last_ms], seq)| (*seq, *last_ms))
     }
 
-    /// Returns each round trip, and its member.
+    /// Returns the estimated round-trip time in ms and the id of each measured member.
     pub(super) fn all(&self) -> impl Iterator<Item = (u64, NodeId)> {
         self.samples.iter().map(|(id, ([before, last], _))| (*before.min(last), *id))
     }

@@ -1,4 +1,4 @@
-//! Runs the golden scripts. Each shows one behaviour of a few nodes on a deterministic network.
+//! Runs the golden scripts in `testscripts`. Each script drives a few gossip nodes on a deterministic network, and its expected output shows one behaviour.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -55,19 +55,19 @@ impl Runner {
         let id = node(args)?;
         let gossip = self.net.gossip(id);
         Ok(match command {
-            // members NODE: shows its table.
+            // members NODE: prints the node's member table.
             "members" => {
                 let lines = gossip.members().map(|member| format!("    {}\n", Shown(member)));
                 format!("{} knows:\n{}", label(id), lines.collect::<String>())
             }
-            // member NODE OF: shows its entry of one member.
+            // member NODE OF: prints the node's entry for the member OF.
             "member" => match gossip.member(node(args)?) {
                 Some(member) => Shown(member).to_string(),
                 None => "unknown".to_owned(),
             },
-            // count NODE: shows the number of members in its table.
+            // count NODE: prints the number of members in the node's table.
             "count" => gossip.members().count().to_string(),
-            // refused NODE: shows the number of updates that it refused.
+            // refused NODE: prints the number of updates that the node has rejected.
             "refused" => gossip.refused_updates().to_string(),
             other => return Err(format!("unknown command {other}").into()),
         })
@@ -84,9 +84,9 @@ impl Runner {
             }
             // start NODE... [join=NODE] [cluster=N] [name=NAME] [host=N] [incarnation=N]
             "start" => self.start(args)?,
-            // crash NODE: stops it without a leave.
+            // crash NODE: stops the node without announcing that it leaves.
             "crash" => self.net.crash(node(args)?),
-            // stall NODE MS: gives it no CPU for that time.
+            // stall NODE MS: pauses the node's process for MS milliseconds.
             "stall" => {
                 let id = node(args)?;
                 self.net.stall(id, self.net.now_ms + number(args)?);
@@ -100,11 +100,11 @@ impl Runner {
                 self.net.cut(one, other);
                 self.net.cut(other, one);
             }
-            // heal: removes all cuts.
+            // heal: restores all links that `cut` or `part` broke.
             "heal" => self.net.heal(),
             // loss PERCENT: drops that share of datagrams from now on.
             "loss" => self.net.loss_percent = number(args)?,
-            // trace on|off: shows each datagram, or none.
+            // trace on|off: enables or disables the printing of each datagram.
             "trace" => self.net.is_tracing = args.next_pos() == Some("on"),
             // join NODE SEED: requests the table of the seed.
             "join" => {
@@ -118,11 +118,11 @@ impl Runner {
                 let cluster = ClusterId(number(args)?);
                 self.net.call(id, |gossip, _| gossip.set_cluster(cluster));
             }
-            // leave NODE: announces that it leaves for good; it continues to run.
+            // leave NODE: makes the node announce that it leaves permanently; it continues to run.
             "leave" => self.net.call(node(args)?, |gossip, now_ms| gossip.leave(now_ms)),
-            // tell NODE SUBJECT STATE INCARNATION [cluster=N]: sends it one update.
+            // tell NODE SUBJECT STATE INCARNATION [cluster=N]: sends the node one update about SUBJECT.
             "tell" => self.tell(args)?,
-            // flood NODE COUNT: sends it updates about that many unknown members.
+            // flood NODE COUNT: sends the node updates about COUNT unknown members.
             "flood" => self.flood(args)?,
             other => return Err(format!("unknown command {other}").into()),
         }

@@ -1,4 +1,4 @@
-//! Counts the pings that each member has not answered. The counts inform operators, and decide nothing.
+//! Counts the pings that each member has not acked, so that operators can be warned when UDP is blocked. The counts do not affect failure detection.
 
 use std::collections::BTreeMap;
 
@@ -7,15 +7,15 @@ use crate::types::NodeId;
 /// The pings that this node has sent to one member since that member's last ack.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Silence {
-    /// Their number, with pings on behalf of others and pings to a member that counts as dead.
+    /// The number of unacked pings, including pings relayed for other members and pings to a member that is marked dead.
     pub pings: u64,
-    /// The time of the first one.
+    /// The time at which the first unacked ping was sent.
     pub first_ms: u64,
-    /// The time of the last one, whose ack may be on its way.
+    /// The time at which the latest ping was sent. Its ack may still be in flight.
     pub last_ms: u64,
 }
 
-/// The silence of each member that owes an ack.
+/// The unacked pings of each member that has any.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Silences(BTreeMap<NodeId, Silence>);
 

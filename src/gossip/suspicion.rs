@@ -1,4 +1,4 @@
-//! Computes the time that a suspect has to refute: Lifeguard's LHA-Suspicion (§IV-B).
+//! Computes how long a suspected member has to refute the suspicion before it is declared dead: Lifeguard's LHA-Suspicion (§IV-B).
 //!
 //! A failed probe may be the fault of the prober. So a suspicion starts with the longest timeout,
 //! and each further member whose own probe fails shortens it. With C independent confirmations out
@@ -30,7 +30,7 @@ pub(super) struct Suspicion {
     max_ms: u64,
     /// K: the number of members that could confirm, at most [`MAX_CONFIRMATIONS`].
     wanted: usize,
-    /// Never empty, at most [`MAX_ACCUSERS`].
+    /// The members whose own probes of the suspect failed, including the one that raised the suspicion. Never empty, at most [`MAX_ACCUSERS`].
     accusers: BTreeSet<NodeId>,
 }
 
@@ -49,13 +49,13 @@ impl Suspicion {
             began_ms: now_ms,
             min_ms,
             max_ms: config.suspicion_max_factor * min_ms,
-            // Neither the suspect nor the first accuser can confirm.
+            // Neither the suspect nor the member that raised the suspicion can confirm it.
             wanted: members.saturating_sub(2).min(MAX_CONFIRMATIONS),
             accusers,
         }
     }
 
-    /// Adds accusers. Returns true if one of them is new.
+    /// Adds members that also suspect this member, up to the limit. Returns true if any was added.
     pub(super) fn accuse(&mut self, accusers: &BTreeSet<NodeId>) -> bool {
         let before = self.accusers.len();
         for accuser in accusers {
@@ -76,7 +76,7 @@ impl Suspicion {
         self.began_ms + self.max_ms - (self.max_ms - self.min_ms) * share / 1000
     }
 
-    /// Postpones the deadline by a time in which this node could not receive a refutation.
+    /// Postpones the deadline by `by_ms`, after a stall in which this node could not receive a refutation.
     pub(super) fn postpone(&mut self, by_ms: u64) {
         self.began_ms += by_ms;
     }

@@ -1,4 +1,4 @@
-//! Stores all members that this node knows, and when the state of each changes by itself.
+//! Stores the member table: this node's entry for every known member, with the timer that expires a suspicion or removes a dead member.
 //!
 //! ```text
 //!                 probe fails, or another member reports it
@@ -37,12 +37,12 @@ pub(super) struct Table {
 
 #[derive(Clone, Debug)]
 struct Entry {
-    /// `member.state` always matches `standing`.
+    /// The member's public entry. Its `state` always matches the variant of the field below.
     member: Member,
     standing: Standing,
 }
 
-/// The state of a member, with the data for its next timed change.
+/// The state of a member, with the timer for its next transition: from suspect to dead, or from dead or left to removed.
 #[derive(Clone, Debug)]
 enum Standing {
     Alive,
@@ -56,7 +56,7 @@ enum Standing {
 pub(super) enum Merged {
     /// No change: the table has the same or newer information.
     Stale,
-    /// The suspicion has a new accuser.
+    /// Another member has confirmed an existing suspicion.
     Confirmed,
     /// The member is new or has changed.
     News,
@@ -85,13 +85,13 @@ impl Table {
         self.entries.values().map(|entry| &entry.member)
     }
 
-    /// Returns the other members whose state satisfies `chosen`.
+    /// Returns the ids of the members, except this node, whose state satisfies the predicate.
     pub(super) fn others(&self, chosen: impl Fn(State) -> bool) -> Vec<NodeId> {
         let others = self.members().filter(|member| member.id != self.own && chosen(member.state));
         others.map(|member| member.id).collect()
     }
 
-    /// Returns the number of live members, this node included: n in the formulas of the papers.
+    /// Returns the number of live members, including this node: n in the formulas of SWIM and Lifeguard.
     pub(super) fn live_count(&self) -> usize {
         self.members().filter(|member| member.state.is_live()).count()
     }
@@ -103,10 +103,11 @@ impl Table {
         live.any(|member| Some(&member.peer_addr) == addr)
     }
 
-    /// Returns the update to send about `id`, or `None` if it is unknown or due to be forgotten.
+    /// Builds the update to send about member `id`. Returns `None` if the member is unknown, or is dead or left and has expired.
     pub(super) fn update(&self, id: NodeId, now_ms: u64) -> Option<Update> {
         let Entry { member, standing } = self.entries.get(&id)?;
         let left_ms = |at_ms: u64| at_ms.saturating_sub(now_ms).min(u64::from(u32::MAX)) as u32;
+
         let verdict = match standing {
             Standing::Alive => Verdict::Alive,
             Standing::Suspect(suspicion) => {
@@ -119,6 +120,7 @@ impl Table {
                 Verdict::Left { forget_in_ms: left_ms(*forget_at_ms) }
             }
         };
+
         let update =
             Update { id, incarnation: member.incarnation, verdict, metadata: member.metadata() };
         (!update.is_expired()).then_some(update)
@@ -130,6 +132,7 @@ impl Table {
         let Some(entry) = self.entries.get_mut(&update.id) else {
             return self.admit(update, now_ms, config);
         };
+
         match update.precedence().cmp(&entry.member.precedence()) {
             Ordering::Less => Merged::Stale,
             Ordering::Equal => entry.confirm(&update.verdict),
@@ -145,7 +148,7 @@ impl Table {
         }
     }
 
-    /// Changes this node's own entry. This is the only place that raises an incarnation.
+    /// Applies `change` to this node's own entry. This is the only way in which a node raises its own incarnation.
     pub(super) fn declare(&mut self, change: impl FnOnce(&mut Member)) {
         let own = self.entries.get_mut(&self.own).expect("a node is in its own table");
         let incarnation = own.member.incarnation;
@@ -153,7 +156,7 @@ impl Table {
         assert!(own.member.incarnation >= incarnation, "an incarnation never falls");
     }
 
-    /// Records that this node leaves for good.
+    /// Marks this node's own entry as having left the cluster permanently.
     pub(super) fn declare_left(&mut self, now_ms: u64, config: &Config) {
         let own = self.entries.get_mut(&self.own).expect("a node is in its own table");
         own.standing = Standing::Left { forget_at_ms: now_ms + config.forget_after_ms };
@@ -174,7 +177,7 @@ impl Table {
         self.entries.values().filter(is_over).map(as_target).collect()
     }
 
-    /// Removes the dead and departed members that are due to be forgotten.
+    /// Removes the dead and left members whose retention time has run out. Never removes this node.
     pub(super) fn forget(&mut self, now_ms: u64) {
         let own = self.own;
         self.entries.retain(|id, entry| {
@@ -187,7 +190,7 @@ impl Table {
         self.entries.retain(|_, entry| may_mix(entry.member.cluster, Some(cluster)));
     }
 
-    /// Returns the time at which the next suspicion expires or the next member is forgotten.
+    /// Returns the time at which the next suspicion times out or the next dead or left member is removed.
     pub(super) fn deadline_ms(&self) -> Option<u64> {
         let others = self.entries.values().filter(|entry| entry.member.id != self.own);
         others.filter_map(Entry::deadline_ms).min()
@@ -202,6 +205,7 @@ impl Table {
         }
     }
 
+    /// Inserts a member that is not in the table. If the table is full, a live member evicts the dead or left member that is closest to expiry.
     fn admit(&mut self, update: Update, now_ms: u64, config: &Config) -> Merged {
         if update.is_expired() {
             return Merged::Stale;
@@ -213,6 +217,7 @@ impl Table {
             };
             self.entries.remove(&evicted);
         }
+
         self.replace(update, now_ms, config);
         Merged::News
     }
@@ -235,9 +240,11 @@ impl Table {
                 Standing::Left { forget_at_ms: forget_at_ms(*forget_in_ms) }
             }
         };
+
         self.entries.insert(update.id, Entry { member: update.into_member(now_ms), standing });
     }
 
+    /// Returns the dead or left member whose entry would be removed next.
     fn next_forgotten(&self) -> Option<NodeId> {
         let others = self.entries.values().filter(|entry| entry.member.id != self.own);
         let dates = others.filter_map(|entry| Some((entry.forget_at_ms()?, entry.member.id)));
@@ -246,7 +253,7 @@ impl Table {
 }
 
 impl Entry {
-    /// Merges an update with the same precedence, which can only add accusers.
+    /// Merges an update that has the same incarnation and state as this entry. Such an update can only add confirmations to a suspicion.
     fn confirm(&mut self, verdict: &Verdict) -> Merged {
         if let (Standing::Suspect(suspicion), Verdict::Suspect { accusers }) =
             (&mut self.standing, verdict)

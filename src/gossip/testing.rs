@@ -21,12 +21,12 @@ pub(super) fn addr(host: u64) -> SocketAddr {
     SocketAddr::from(([10, 0, (host >> 8) as u8, host as u8], 8401))
 }
 
-/// Returns the same address as a target.
+/// Returns the socket address of `host` as text, the form in which gossip takes destinations.
 pub(super) fn at(host: u64) -> String {
     addr(host).to_string()
 }
 
-/// Returns the address of a name, or of an address as text.
+/// Resolves a destination, which is a test host name like `n1.mokv:8401` or a socket address as text.
 pub(super) fn resolve(target: &str) -> SocketAddr {
     let host = target.strip_prefix('n').and_then(|it| it.strip_suffix(".mokv:8401")?.parse().ok());
     host.map(addr).or(target.parse().ok()).expect("a known form")
@@ -64,9 +64,9 @@ pub(super) struct Net {
     /// The messages in flight, by arrival time and then by order of sending.
     messages: BTreeMap<(u64, u64), Message>,
     next_serial: u64,
-    /// Directed: messages from the first address to the second are lost.
+    /// The broken one-way links: messages from the first address to the second are lost.
     cuts: BTreeSet<(SocketAddr, SocketAddr)>,
-    /// The last precedence that each node reported for each member.
+    /// The incarnation and state that each node last reported for each member, to check that they only rise.
     reported: BTreeMap<(NodeId, NodeId), Precedence>,
     log: String,
 }
@@ -74,7 +74,7 @@ pub(super) struct Net {
 struct Node {
     gossip: Gossip,
     addr: SocketAddr,
-    /// Until this time, the node neither ticks nor reads.
+    /// The node is paused until this time: it neither ticks nor reads messages.
     stalled_until_ms: u64,
 }
 
@@ -116,12 +116,12 @@ impl Net {
         self.nodes.insert(id, Node { gossip, addr, stalled_until_ms: 0 });
     }
 
-    /// Ends a process without a leave.
+    /// Stops a node without announcing that it leaves.
     pub(super) fn crash(&mut self, id: NodeId) {
         assert!(self.nodes.remove(&id).is_some(), "{} does not run", label(id));
     }
 
-    /// Gives the process no CPU until `until_ms`. Messages wait in its sockets.
+    /// Pauses a node until `until_ms`. Messages to it are delivered after the pause.
     pub(super) fn stall(&mut self, id: NodeId, until_ms: u64) {
         self.nodes.get_mut(&id).expect("it runs").stalled_until_ms = until_ms;
     }
@@ -164,8 +164,7 @@ impl Net {
         std::mem::take(&mut self.log)
     }
 
-    /// Executes the next event up to `end_ms`. Returns false if there is none. After a stall, a
-    /// node ticks before it reads, which is the worst order.
+    /// Executes the next event up to `end_ms`. Returns false if there is none. After a stall, a node ticks before it reads its messages. That is the worst order, because timeouts fire before the waiting acks are seen.
     fn step(&mut self, end_ms: u64) -> bool {
         let ticks = self.nodes.iter().map(|(id, node)| {
             (node.gossip.next_deadline_ms().max(node.stalled_until_ms).max(self.now_ms), *id)

@@ -1,4 +1,4 @@
-//! Encodes and decodes messages, in one format for datagrams and streams.
+//! Encodes and decodes gossip messages. Datagrams and push-pull streams use the same format.
 //!
 //! ```text
 //!  0         4    5    6           14          22
@@ -15,7 +15,7 @@
 //!  update   id u64, incarnation u64, state u8, fields of state, cluster u64, address,
 //!           then name, peer address and client address, each as length u8 and UTF-8
 //!  state  0 Alive     -                                 2 Dead                forget_in_ms u32
-//!         1 Suspect   count u8, accuser u64 x count     3 Left                forget_in_ms u32
+//!         1 Suspect   count u8, confirmer u64 x count   3 Left                forget_in_ms u32
 //!  address  family u8 (4 or 6), 4 or 16 bytes, port u16
 //! ```
 //!
@@ -68,6 +68,7 @@ impl Writer {
             Body::Nack { .. } => NACK,
             Body::Gossip => GOSSIP,
         };
+
         let mut bytes = header(sender, kind, limit_bytes);
         match body {
             Body::Ping { seq, target } => {
@@ -82,6 +83,7 @@ impl Writer {
             Body::Ack { seq } | Body::Nack { seq } => bytes.put_u32_le(seq),
             Body::Gossip => {}
         }
+
         Writer::updates(bytes, limit_bytes)
     }
 
@@ -107,7 +109,7 @@ impl Writer {
         fits
     }
 
-    /// Completes the header and returns the message.
+    /// Fills in the update count and the checksum, and returns the message.
     pub(super) fn finish(mut self) -> Bytes {
         let count = self.count.to_le_bytes();
         self.bytes[self.count_at..self.count_at + COUNT_BYTES].copy_from_slice(&count);
@@ -116,6 +118,7 @@ impl Writer {
         self.bytes.freeze()
     }
 
+    /// Reserves space for the update count, which is only known when the message is finished.
     fn updates(mut bytes: BytesMut, limit_bytes: usize) -> Writer {
         let count_at = bytes.len();
         bytes.put_u16_le(0);
@@ -212,21 +215,24 @@ fn put_addr(bytes: &mut BytesMut, addr: SocketAddr) {
     bytes.put_u16_le(addr.port());
 }
 
-/// Checks the header. Returns the kind, the sender and the remaining bytes.
+/// Checks the size, checksum and version of a message. Returns its kind, its sender and the bytes after the header.
 fn open(bytes: &[u8], limit: usize) -> Result<(u8, Sender, &[u8]), PacketError> {
     if bytes.len() > limit {
         return Err(PacketError::TooLong { bytes: bytes.len(), limit });
     }
+
     let mut rest = bytes;
     let found = u32_of(&mut rest)?;
     let computed = crc32fast::hash(rest);
     if found != computed {
         return Err(PacketError::Checksum { found, computed });
     }
+
     let version = u8_of(&mut rest)?;
     if version != VERSION {
         return Err(PacketError::Version(version));
     }
+
     let kind = u8_of(&mut rest)?;
     let sender = Sender { id: node_id_of(&mut rest)?, cluster: cluster_of(&mut rest)? };
     Ok((kind, sender, rest))
@@ -237,6 +243,7 @@ fn updates_of(mut rest: &[u8]) -> Result<Vec<Update>, PacketError> {
     if count > MAX_MEMBERS {
         return Err(PacketError::Field("number of updates"));
     }
+
     let mut updates = Vec::with_capacity(count);
     for _ in 0..count {
         updates.push(update_of(&mut rest)?);
@@ -254,6 +261,7 @@ fn update_of(rest: &mut &[u8]) -> Result<Update, PacketError> {
         LEFT => Verdict::Left { forget_in_ms: u32_of(rest)? },
         _ => return Err(PacketError::Field("state of a member")),
     };
+
     let metadata = Metadata {
         cluster: cluster_of(rest)?,
         addr: addr_of(rest)?,
@@ -522,7 +530,7 @@ mod tests {
             prop_assert!(decode_push_pull(&bytes).is_err());
         }
 
-        // Corrects the checksum of a damaged message, to test the checks that follow it.
+        // Corrects the checksum of a corrupted message, to test the checks that follow it.
         #[test]
         fn garbage_with_a_valid_checksum_never_panics(
             body in arb_body(),

@@ -1,9 +1,8 @@
-//! Refuses messages that no correct member sends.
+//! Validates received Raft messages, and rejects those that no correct member can have sent.
 //!
-//! Frames have checksums, so such a message was not damaged in transit. Its sender is faulty or not
-//! a member, or this server lost a part of its log. Raft's state stays as it was.
+//! Frames have checksums, so such a message was not corrupted in transit. Either its sender is faulty or not a member, or this server has lost a part of its log. Handling the message could violate an assertion and crash the server, so it is rejected and the Raft state stays unchanged.
 //!
-//! These checks stop faults and stray packets. They do not replace authentication (`rpc/tls`).
+//! These checks protect against bugs and stray packets. They do not replace authentication (`rpc/tls`).
 
 use thiserror::Error;
 
@@ -11,14 +10,13 @@ use super::message::Message;
 use super::{Raft, Role};
 use crate::types::{Entry, Index, NodeId, Term};
 
-/// The most terms by which a message may be ahead. 2^40 elections take thousands of years. Without
-/// this limit, one message could exhaust the terms and prevent all later elections.
+/// The maximum distance by which a message's term may exceed this server's term. 2^40 elections would take thousands of years. Without this limit, one message could raise the term to `u64::MAX` and prevent all later elections.
 pub(super) const MAX_TERM_STEP: u64 = 1 << 40;
 
-/// The reason why a message was refused.
+/// The reason why a received message was rejected: no correct member can have sent it.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum ImpossibleMessage {
-    /// Elections cannot have reached this term.
+    /// The message's term is further ahead than elections could have advanced it.
     #[error("its term {term} is impossible: this server is in term {own}")]
     Term {
         /// The term of the message.
@@ -34,7 +32,7 @@ pub enum ImpossibleMessage {
         /// The known leader of that term.
         leader: NodeId,
     },
-    /// The leader commits an entry that this server never acknowledged, or has lost.
+    /// The leader's commit index is beyond this server's log. This server never acknowledged that entry, or has lost it.
     #[error("it commits entry {commit}, but the log ends at {last}")]
     Commit {
         /// The commit index in the message.
@@ -42,7 +40,7 @@ pub enum ImpossibleMessage {
         /// The last entry of this server's log.
         last: Index,
     },
-    /// An entry contradicts the committed entries.
+    /// The entry at this index has an older term than the committed entry before it. Terms never decrease along a log.
     #[error("its entry {0} is of an older term than the committed one before it")]
     Conflict(Index),
     /// The follower acknowledges an entry that this leader never sent.
@@ -53,7 +51,7 @@ pub enum ImpossibleMessage {
         /// The last entry of this server's log.
         last: Index,
     },
-    /// The follower confirms a read round that has not begun.
+    /// The follower responds to a heartbeat round that this leader has not started.
     #[error("it confirms round {0} of reads, which has not begun")]
     Round(u64),
 }
@@ -70,6 +68,7 @@ impl Raft {
         if term < own {
             return Ok(());
         }
+
         let last = self.log.last_index();
         match message {
             Message::Append { entries, .. } => self.check_entries(entries)?,
@@ -81,6 +80,8 @@ impl Raft {
             Message::SnapshotChunk { .. } => {}
             reply => return self.check_reply(reply),
         }
+
+        // Only a leader sends the remaining kinds of message, and a term has only one leader.
         match self.leader.filter(|leader| term == own && *leader != from) {
             Some(leader) => Err(ImpossibleMessage::SecondLeader { term, leader }),
             None => Ok(()),
@@ -99,7 +100,7 @@ impl Raft {
         }
     }
 
-    /// Checks replies that this server receives as the leader of its term.
+    /// Checks that a follower's reply does not acknowledge an entry or a heartbeat round beyond those of this leader. Other messages, and replies of other terms, pass.
     fn check_reply(&self, message: &Message) -> Result<(), ImpossibleMessage> {
         let Role::Leader(leader) = &self.role else { return Ok(()) };
         let last = self.log.last_index();

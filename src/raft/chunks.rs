@@ -1,14 +1,12 @@
-//! Decides which chunks of a snapshot a leader reads for one follower, and when.
+//! Flow control for a snapshot transfer: decides which chunks the leader reads and sends to one follower, and when.
 //!
 //! ```text
 //!   | acknowledged | in flight, at most a window | being read | rest of the file |
 //! ```
 //!
-//! A transfer begins with one small chunk at a time. Chunks grow while their replies come as quickly as before,
-//! and then the window does. Both shrink when chunks queue up, because they would delay heartbeats.
+//! A transfer begins with one small chunk at a time. While acks arrive within about the minimum round-trip time (RTT), the chunk size doubles up to its limit, and then the window (the number of chunks in flight) grows. When acks take longer, chunks are queueing on the link and would delay heartbeats, so the window and then the chunk size shrink.
 //!
-//! A queue looks like a round trip that has grown, or that was measured too short. So a transfer that shrinks
-//! measures it again from time to time: it lets the window drain, and sends small chunks alone.
+//! Slow acks can also mean that the RTT has grown, or that it was measured too short. So a transfer that shrinks measures the RTT again from time to time: it lets the window drain, and sends small probe chunks one at a time.
 
 use std::collections::VecDeque;
 
@@ -18,58 +16,59 @@ use crate::types::{SnapshotMeta, Timing};
 
 /// The smallest chunk size, except for the last chunk.
 const MIN_CHUNK_BYTES: usize = 64 << 10;
-/// The most chunks in flight. Both members may have them in memory.
+/// The maximum number of chunks in flight. It bounds memory use, because leader and follower may both buffer all of them.
 const MAX_WINDOW: usize = 32;
-/// The most times that the wait for the reply to a chunk doubles.
+/// The maximum number of times that the retransmission timeout of a chunk is doubled.
 const MAX_DOUBLINGS: u32 = 3;
-/// The least interval between two measurements of the round trip, in times of a slow reply. Each leaves the link
-/// idle for about two round trips.
+/// The minimum interval between two RTT measurements, as a multiple of the latency of the slow ack that triggers the second. Measurements must be rare, because each leaves the link idle for about two round trips.
 const MEASURE_REPLIES: u64 = 16;
-/// The most chunks of one measurement. On a link with much jitter, no two may agree.
+/// The maximum number of probe chunks in one RTT measurement. A measurement ends when two samples agree, which may never happen on a link with much jitter.
 const MAX_PROBES: u32 = 4;
 
 /// The leader's side of a snapshot transfer.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Chunks {
     pub(super) meta: SnapshotMeta,
-    /// The follower holds all bytes before this offset.
+    /// The follower has acknowledged all bytes before this offset.
     acked: u64,
-    /// The chunks from there on, without a gap.
+    /// The chunks that were sent but not acknowledged, in file order. They begin at the acknowledged offset and have no gaps.
     flights: VecDeque<Flight>,
-    /// The driver is reading the chunk after those.
+    /// True while the driver is reading the next chunk from the disk.
     is_reading: bool,
-    /// The time of the first reply to a heartbeat that was sent after the oldest chunk, or 0 if the link has
-    /// broken. That chunk is overdue a while after it.
+    /// The time at which the follower first answered a heartbeat that was sent after the oldest chunk in flight. The retransmission timeout of that chunk starts then. `Some(0)` means that the link has broken, so the timeout counts as expired.
     passed_ms: Option<u64>,
+    /// The size of the next chunk, unless an RTT measurement is running.
     chunk_bytes: usize,
+    /// The number of chunks that may be in flight, unless an RTT measurement is running.
     window: usize,
-    /// The shortest time between a chunk and its reply, about one round trip.
+    /// The shortest time from sending a chunk to its ack, which estimates the round-trip time.
     quickest_ms: Option<u64>,
-    /// The probes that the running measurement may still send, one at a time; 0 if none runs.
+    /// The number of probe chunks that the running RTT measurement may still send, one at a time; 0 if no measurement is running.
     probes: u32,
-    /// The time at which the last measurement began. `None` if the next slow reply begins one.
+    /// The time at which the last RTT measurement began. If `None`, the next slow ack starts a measurement.
     measured_ms: Option<u64>,
-    /// Each repetition doubles the wait for the next one: heartbeats overtake a chunk on a thin link.
+    /// The number of times that the retransmission timeout is doubled. It rises with each retransmission, because on a slow link heartbeats overtake chunks that are not lost.
     repeats: u32,
-    /// The follower has asked for the start again, as it does after a corrupt file.
+    /// True if the follower has asked to restart at offset 0, as it does after it has received a corrupt file.
     has_restarted: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Flight {
+    /// The file offset after the last byte of the chunk.
     end: u64,
     is_last: bool,
-    /// It has reached the limit of Raft, or that of the driver.
+    /// True if chunks cannot grow beyond this one: it has the maximum chunk size, or the driver read fewer bytes than requested.
     is_largest: bool,
-    /// It is small, and no chunk was ahead of it. So its reply shows the round trip.
+    /// True if the chunk is small and no other chunk was in flight. Its ack then measures the round-trip time without queueing.
     is_probe: bool,
     sent_ms: u64,
-    /// The last heartbeat that was sent before the chunk.
+    /// The round number of the last heartbeat that was sent before the chunk.
     heartbeat: u64,
 }
 
 impl Chunks {
-    /// Returns a transfer, and its first read.
+    /// Starts a transfer. Returns its state and the request to read the first chunk.
     pub(super) fn begin(meta: SnapshotMeta) -> (Box<Chunks>, Outgoing) {
         let mut chunks = Box::new(Chunks {
             meta,
@@ -89,22 +88,22 @@ impl Chunks {
         (chunks, read)
     }
 
-    /// Returns whether chunks were sent on the present link, and are unanswered.
+    /// Returns whether unacknowledged chunks are in flight on the current connection.
     pub(super) fn is_sending(&self) -> bool {
         !self.flights.is_empty() && self.passed_ms != Some(0)
     }
 
-    /// Returns whether the follower waits for the leader's disk: for a read, or for the repair of the file.
+    /// Returns whether the transfer is blocked on the leader's disk. Either no chunk is in flight, so the follower waits for a read, or the follower has restarted the transfer, so the leader's file may need to be repaired.
     pub(super) fn needs_disk(&self) -> bool {
         self.flights.is_empty() || self.has_restarted
     }
 
-    /// Returns whether the transfer waits for the read of this chunk.
+    /// Returns whether the chunk at `offset` of this snapshot is the one that the driver was last asked to read.
     pub(super) fn awaits(&self, meta: &SnapshotMeta, offset: u64) -> bool {
         self.is_reading && self.meta.index == meta.index && offset == self.unsent()
     }
 
-    /// Notes that this chunk is sent after heartbeat `heartbeat`.
+    /// Records that the next chunk was sent. `heartbeat` is the round number of the leader's latest heartbeat.
     pub(super) fn sent(&mut self, len_bytes: usize, is_last: bool, heartbeat: u64, now_ms: u64) {
         self.is_reading = false;
         self.flights.push_back(Flight {
@@ -117,7 +116,7 @@ impl Chunks {
         });
     }
 
-    /// Returns the next read, if the window has room.
+    /// Returns a request to read the next chunk, if the window has space and no read is in progress.
     pub(super) fn next(&mut self) -> Option<Outgoing> {
         let window = if self.probes > 0 { 1 } else { self.window };
         let has_room = self.flights.len() < window && self.passed_ms != Some(0);
@@ -125,12 +124,13 @@ impl Chunks {
         (has_room && has_more && !self.is_reading).then(|| self.read())
     }
 
-    /// Handles the follower's request to continue at `offset`. Returns false if it only repeats the last one.
+    /// Handles an ack, in which the follower names the next `offset` that it needs. Returns false for a duplicate ack, which makes no progress.
     pub(super) fn acked(&mut self, offset: u64, timing: &Timing, now_ms: u64) -> bool {
         self.has_restarted |= offset == 0;
         if offset == self.acked {
             return false;
         }
+
         self.acked = offset;
         self.passed_ms = None;
         match self.flights.iter().position(|flight| flight.end == offset) {
@@ -138,13 +138,15 @@ impl Chunks {
                 self.adjust(self.flights[at], timing, now_ms);
                 self.flights.drain(..=at);
             }
-            // The follower has started over, or answers chunks that counted as lost.
+            // The offset ends no chunk in flight: the follower has restarted the transfer, or acknowledges chunks that were already considered lost.
             None => self.go_back(),
         }
         true
     }
 
-    /// Handles the reply to a heartbeat. Gives the chunks in flight up if the oldest is overdue.
+    /// Handles a heartbeat reply, and detects lost chunks.
+    ///
+    /// A reply to a heartbeat that was sent after the oldest chunk starts that chunk's retransmission timeout. Once the timeout has expired, all chunks in flight are considered lost and will be sent again.
     pub(super) fn on_heartbeat_reply(&mut self, heartbeat: u64, timing: &Timing, now_ms: u64) {
         if self.flights.front().is_some_and(|oldest| heartbeat > oldest.heartbeat)
             && now_ms
@@ -156,19 +158,19 @@ impl Chunks {
         }
     }
 
-    /// Handles a broken link.
+    /// Handles a broken link. Chunks in flight are sent again once the follower answers a later heartbeat.
     pub(super) fn lost(&mut self) {
         self.passed_ms = self.flights.front().map(|_| 0);
     }
 
-    /// Continues at the acknowledged offset. A follower drops all chunks after a gap.
+    /// Discards the chunks in flight and resumes at the acknowledged offset (go-back-N). All of them must be sent again, because a follower drops every chunk after a gap.
     fn go_back(&mut self) {
         self.flights.clear();
         self.is_reading = false;
         self.passed_ms = None;
         self.window = 1;
 
-        // A late reply to a chunk looks like a very quick one to its repetition.
+        // A late ack of the original chunk would look like a very fast ack of its retransmission, and make the minimum RTT too small. So let the next slow ack start a new measurement.
         self.measured_ms = None;
     }
 
@@ -182,16 +184,22 @@ impl Chunks {
     }
 
     fn read(&mut self) -> Outgoing {
+        debug_assert!(
+            (MIN_CHUNK_BYTES..=MAX_SNAPSHOT_CHUNK_BYTES).contains(&self.chunk_bytes),
+            "the chunk size stays within its limits"
+        );
+
         self.is_reading = true;
         let meta = Box::new(self.meta.clone());
         Outgoing::Snapshot { meta, offset: self.unsent(), max_bytes: self.max_bytes() }
     }
 
-    /// Grows or shrinks the transfer, after the reply to a chunk.
+    /// Adjusts the chunk size and the window to the time that the ack of a chunk took.
     fn adjust(&mut self, flight: Flight, timing: &Timing, now_ms: u64) {
         let took_ms = now_ms - flight.sent_ms;
+
         if self.probes > 0 && flight.is_probe {
-            // Chunks that were given up may still delay a probe, so a new result is checked by another.
+            // Chunks that were considered lost may still be queued ahead of a probe and delay it. So a sample that differs from the previous RTT must be confirmed by another probe.
             let differs = |last_ms: u64| last_ms.abs_diff(took_ms) > timing.heartbeat_ms();
             let is_new = self.quickest_ms.replace(took_ms).is_some_and(differs);
             self.probes = if is_new { self.probes - 1 } else { 0 };
@@ -203,15 +211,15 @@ impl Chunks {
         let quickest_ms = self.quickest_ms.map_or(took_ms, |last_ms| last_ms.min(took_ms));
         self.quickest_ms = Some(quickest_ms);
 
-        // A link that carries several chunks in time is not thin, so earlier repetitions were due to losses.
+        // A link that delivers several chunks in time is not slow. Earlier retransmissions were then caused by real losses, so reset the backoff.
         if self.window > 1 && took_ms < timing.for_any_peer().settle_ms() {
             self.repeats = 0;
         }
 
-        // TCP opens its own window only while bytes wait for it, for a round trip or two.
+        // An ack that exceeds the minimum RTT by more than this limit indicates queueing. Chunks of maximum size get two more round trips, because TCP grows its congestion window only while data is queued for that long.
         let limit_ms = timing.heartbeat_ms() + if flight.is_largest { 2 * quickest_ms } else { 0 };
         match took_ms - quickest_ms > limit_ms {
-            // The chunk was sent before the window last shrank.
+            // The chunk was sent before the window last shrank, so its delay has already been acted on.
             true if self.flights.len() > self.window => {}
             true => self.shrink(took_ms, now_ms),
             false if flight.is_largest => self.window = MAX_WINDOW.min(self.window + 1),
@@ -219,7 +227,7 @@ impl Chunks {
         }
     }
 
-    /// Halves the transfer after a reply that took `took_ms`, and begins a measurement if one is due.
+    /// Halves the window, or the chunk size if the window is 1, after a slow ack that took `took_ms`. Starts an RTT measurement if one is due.
     fn shrink(&mut self, took_ms: u64, now_ms: u64) {
         if self.window > 1 {
             self.window /= 2;
@@ -238,13 +246,13 @@ impl Chunks {
 mod tests {
     use super::*;
 
-    /// The most that a server reads for a chunk.
+    /// The maximum number of bytes that a real server reads for one chunk.
     const DRIVER_BYTES: usize = 256 << 10;
-    /// The length of a transfer. Its second half is measured.
+    /// The duration of a simulated transfer. Only its second half is measured.
     const TRANSFER_MS: u64 = 60_000;
     const HALF_MS: u64 = TRANSFER_MS / 2;
 
-    /// The second half of a transfer.
+    /// The throughput and the largest window in the second half of a transfer.
     #[derive(Debug)]
     struct Measured {
         bytes_per_ms: u64,
@@ -264,11 +272,11 @@ mod tests {
 
         for now_ms in 0..TRANSFER_MS {
             while let Some((_, end)) = replies.pop_front_if(|(at_ms, _)| *at_ms <= now_ms) {
-                // The follower answers a repeated chunk with the offset that it needs.
+                // The follower acks a duplicate chunk with the next offset that it needs.
                 received = end.max(received);
                 chunks.acked(received, &timing, now_ms);
             }
-            // Heartbeats are numbered by their time, and overtake the chunks.
+            // Heartbeats use their send time as their round number, and do not queue behind chunks.
             chunks.on_heartbeat_reply(
                 now_ms.saturating_sub(round_trip_ms(now_ms)),
                 &timing,

@@ -1,19 +1,17 @@
-//! The input of a starting server: its settings, its limits and the state recovered from its disk.
+//! Defines what a Raft server needs to start: its settings, its limits and the state recovered from its disk.
 
 use crate::types::{Entry, HardState, MAX_ENTRY_BYTES, NodeId, SnapshotMeta, StoredLog, Timing};
 
-/// The most bytes of entries that a leader holds uncommitted or not on its own disk. Above it,
-/// proposals are refused with [`ProposeError::Full`](super::ProposeError::Full).
+/// The maximum total size of the leader's entries that are uncommitted or not yet on its own disk. Above it, proposals are rejected with [`ProposeError::Full`](super::ProposeError::Full).
 pub const MAX_UNSETTLED_BYTES: usize = 64 << 20;
 
-/// The most unconfirmed reads that a server holds. Above it, reads are refused with
-/// [`ReadError::Full`](super::ReadError::Full).
+/// The maximum number of reads that wait for their read index on one server. Above it, reads are rejected with [`ReadError::Full`](super::ReadError::Full).
 pub const MAX_PENDING_READS: usize = 64 << 10;
 
-/// The most bytes in one snapshot chunk.
+/// The maximum size in bytes of one snapshot chunk.
 pub const MAX_SNAPSHOT_CHUNK_BYTES: usize = 1 << 20;
 
-/// The most bytes of committed entries in one [`Ready`](super::Ready); the rest follows in the
+/// The maximum total size of the committed entries in one [`Ready`](super::Ready); the rest follows in the
 /// next. A single larger entry is returned alone.
 pub const MAX_COMMITTED_BYTES: usize = 16 << 20;
 
@@ -22,18 +20,16 @@ pub const MAX_COMMITTED_BYTES: usize = 16 << 20;
 pub struct Config {
     /// The id of this server.
     pub id: NodeId,
-    /// A follower campaigns after a random time between one and two election timeouts without a
-    /// leader. A leader steps down after one election timeout without contact with a majority.
+    /// The heartbeat interval and the timeouts. A follower campaigns after a random time between one and two election timeouts without a leader. A leader steps down after one election timeout without contact with a majority.
     pub timing: Timing,
-    /// The most bytes of entries in one append. A single larger entry is sent alone.
+    /// The maximum total size of the entries in one append. A single larger entry is sent alone.
     pub max_append_bytes: usize,
-    /// The most unacknowledged appends in flight to one follower.
+    /// The maximum number of unacknowledged appends in flight to one follower.
     pub max_inflight_appends: usize,
-    /// The most bytes of unacknowledged entries in flight to one follower. A single larger entry is
+    /// The maximum total size of the unacknowledged entries in flight to one follower. A single larger entry is
     /// sent alone.
     pub max_inflight_bytes: usize,
-    /// Seeds the election timeouts and the numbers of forwarded requests. It must be random and new
-    /// at each start, so that late replies to an earlier process match no request of this one.
+    /// The random seed for election timeouts and for the ids of forwarded requests. It must differ at each start, so that a late reply to an earlier process matches no request of this process.
     pub seed: u64,
 }
 
@@ -46,10 +42,9 @@ pub struct Recovered {
     /// its first servers with a snapshot at index 0 that holds their configuration, or with a
     /// configuration as their first entry.
     pub snapshot: SnapshotMeta,
-    /// The entries after the snapshot that are only on disk.
+    /// The entries after the snapshot that are not loaded into memory. They are read from the disk when they are needed.
     pub stored: StoredLog,
-    /// The rest of the durable log. It is contiguous and begins at the latest with the entry after
-    /// those. Entries up to the snapshot are dropped.
+    /// The rest of the durable log, in memory. These entries are contiguous, and leave no gap after the snapshot and the entries that are only on disk. Entries that the snapshot covers are dropped.
     pub entries: Vec<Entry>,
 }
 
@@ -60,15 +55,17 @@ impl Config {
         Config {
             id,
             timing: Timing::default(),
-            // A follower acts only on whole appends, so a slow link must not take long for one.
+            // A follower handles an append only when all of it has arrived, so appends must be small enough to cross a slow link quickly.
             max_append_bytes: 256 << 10,
-            // A slow disk acknowledges thousands of small appends at once.
+            // A follower with a slow disk may acknowledge thousands of small appends after one write, so that many must be allowed in flight.
             max_inflight_appends: 4096,
             max_inflight_bytes: 16 << 20,
             seed,
         }
     }
 
+    /// Checks that the id and the limits are valid.
+    ///
     /// # Panics
     /// When a limit is invalid. The driver has already checked the limits that users can set.
     pub(super) fn check(&self) {

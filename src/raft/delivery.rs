@@ -1,30 +1,25 @@
-//! Makes a leader give way if its entries reach no majority, although its heartbeats do.
+//! Makes a leader step down if its heartbeats reach a majority but its entries do not.
 //!
-//! A path that drops full-size packets stops a connection at the first large message, while
-//! heartbeats take another connection. An acknowledgement cannot show that, because it also waits for
-//! the follower's disk. So the leader sends a heartbeat behind the entries that are overdue:
+//! A network path that drops full-size packets (an MTU black hole) blocks a connection at the first large message. Heartbeats use another connection, so check-quorum still passes. A missing acknowledgement does not prove that the path is blocked, because acknowledgements also wait for the follower's disk. So when entries are overdue, the leader sends a *delivery check*: a heartbeat on the same connection, behind the entries.
 //!
 //! ```text
-//!   leader ── Append, Append, Heartbeat(TRAILER) ──> follower
-//!          <───────────── HeartbeatReply(TRAILER) ──     at once, and for each part of a slow message
+//!   leader ── Append, Append, Heartbeat(delivery check) ──> follower
+//!          <───────────── HeartbeatReply(delivery check) ──
 //! ```
 //!
-//! Followers of every release answer in this way.
+//! The follower replies without waiting for its disk. It also sends this reply whenever a part of a long message arrives. Followers of every release reply in this way.
 
 use super::message::Message;
 use super::progress::Progress;
 use super::{Raft, Role};
 
-/// The number of election timeouts for which bytes may stay undelivered. TCP needs about half of that to
-/// repeat a segment three times.
+/// The number of election timeouts without any delivery after which a follower counts as unreachable. TCP needs about half of that time to retransmit a segment three times.
 const UNDELIVERED_TIMEOUTS: u64 = 8;
-/// The number of election timeouts that a leader which gives way leaves to the others: enough to begin two
-/// elections, which needs no disk. If they have no majority, the cluster waits this long.
+/// The number of election timeouts by which a leader delays its next campaign after it has stepped down because of undelivered entries. That lets the other voters start two elections, which needs no disk write. If they are not a majority, the cluster has no leader for this long.
 const ASIDE_TIMEOUTS: u64 = 4;
 
 impl Raft {
-    /// Counts one heartbeat interval against each follower with bytes in flight, and sends trailers to those
-    /// that are overdue. Intervals in which this process did not run are not counted.
+    /// Adds one heartbeat interval to the undelivered time of each follower with data in flight, and sends a delivery check to each follower for which that time exceeds the election timeout. Counting intervals instead of clock time excludes pauses of this process.
     pub(super) fn watch_deliveries(&mut self) {
         let term = self.term();
         let timing = &self.config.timing;
@@ -51,7 +46,7 @@ impl Raft {
         self.is_majority(is_reached)
     }
 
-    /// Steps down, and leaves the election to the others. This server has the longest log and would win it.
+    /// Steps down, and delays this server's next campaign. Otherwise it would win the election again, because it has the longest log.
     pub(super) fn step_aside(&mut self) {
         self.step_down();
         self.election_deadline_ms += ASIDE_TIMEOUTS * self.config.timing.election_ms();

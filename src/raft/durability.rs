@@ -16,8 +16,9 @@ pub(super) struct Durability {
     hard_state: HardState,
     /// The log is durable up to this index. It falls when the log is truncated.
     index: Index,
-    /// Readys in flight to the disk, by rising number.
+    /// The Readys that were submitted to the disk and are not durable yet, oldest first.
     queue: VecDeque<Pending>,
+    /// The average time that this server's disk takes for a write.
     latency: Latency,
 }
 
@@ -27,13 +28,13 @@ struct Pending {
     hard_state: Option<HardState>,
     /// The last entry that this write makes durable. Truncation lowers it.
     last: Index,
-    /// The time when it was passed to the disk.
+    /// The time at which the write was submitted to the disk.
     handed_ms: u64,
-    /// The time when the disk began with it.
+    /// The time at which the disk started this write: when it was submitted, or when the previous write finished.
     since_ms: u64,
-    /// The time that a majority needed to store its entries without this server.
+    /// The time that a majority took to store the entries of this write without this server. `None` until those entries are committed.
     majority_ms: Option<u64>,
-    /// The time since which a majority has waited only for this disk.
+    /// The time since which a majority of the voters has been ahead of this write or blocked on this disk, without interruption.
     awaited_since_ms: Option<u64>,
 }
 
@@ -53,7 +54,7 @@ impl Durability {
         self.hard_state == hard_state
     }
 
-    /// Returns whether this disk will store new entries in a moment.
+    /// Returns whether this disk is fast and its oldest write is not overdue, so that new entries can be expected to be durable soon.
     pub(super) fn is_prompt(&self, now_ms: u64) -> bool {
         self.latency.is_prompt(self.queue.front().map(|oldest| oldest.handed_ms), now_ms)
     }
@@ -63,25 +64,25 @@ impl Durability {
         self.queue.front().is_some_and(|oldest| now_ms >= oldest.since_ms.saturating_add(limit_ms))
     }
 
-    /// Returns whether a majority stored the oldest write in less than a third of the time for which this
-    /// disk has had it, apart from `slack_ms`. An equally slow disk needs at most twice their time.
+    /// Returns whether this disk is much slower than the disks of a majority: its oldest write has been pending for three times as long as the majority took to store the same entries, plus `slack_ms`. A disk that is only as slow as theirs takes at most twice their time.
     pub(super) fn is_outpaced(&self, now_ms: u64, slack_ms: u64) -> bool {
         self.queue.front().is_some_and(|Pending { handed_ms, majority_ms, .. }| {
             majority_ms.is_some_and(|took_ms| now_ms >= handed_ms + 3 * took_ms + slack_ms)
         })
     }
 
-    /// Records whether a majority waits only for this disk. Returns how long it has done so during the oldest write.
+    /// Records whether a majority of the voters is currently ahead of this disk or blocked on it. Returns how long that has lasted during the oldest write, or `None` if it is not the case or no write is pending.
     pub(super) fn track_wait(&mut self, is_awaited: bool, now_ms: u64) -> Option<u64> {
         let since_ms = &mut self.queue.front_mut()?.awaited_since_ms;
         *since_ms = is_awaited.then(|| since_ms.unwrap_or(now_ms));
         since_ms.map(|ms| now_ms.saturating_sub(ms))
     }
 
-    /// Records that the leader has committed the entries up to `index`, with followers that have been linked
-    /// since `linked_ms`. Their absence before that is no measure of their disks.
+    /// Records how long the majority took for each pending write whose entries are committed up to `index`.
+    ///
+    /// The time counts at the earliest from the last reconnect of a follower in that majority. A follower cannot store entries while it is disconnected, so earlier time does not measure its disk.
     pub(super) fn committed(&mut self, index: Index, linked_ms: u64, now_ms: u64) {
-        // Thousands of committed writes may wait for a slow disk.
+        // Skip the writes that are already measured with a binary search: a slow disk may have thousands of them pending.
         let known = self.queue.partition_point(|pending| pending.majority_ms.is_some());
         for pending in self.queue.range_mut(known..).take_while(|pending| pending.last <= index) {
             let offered_ms = pending.handed_ms.max(linked_ms);
@@ -89,7 +90,7 @@ impl Durability {
         }
     }
 
-    /// Leaves a pause of the process out of the age of the writes.
+    /// Shifts the timestamps of the pending writes by `by_ms`, so that a pause of this process does not look like a stalled disk.
     pub(super) fn postpone(&mut self, by_ms: u64) {
         for pending in &mut self.queue {
             pending.handed_ms += by_ms;
@@ -98,7 +99,7 @@ impl Durability {
         }
     }
 
-    /// Records that a Ready was passed to the disk. The log ends at `last` after it.
+    /// Records that a Ready was submitted to the disk. `last` is the last index of the log once that Ready is written.
     pub(super) fn hand_over(
         &mut self,
         number: ReadyNumber,
@@ -106,21 +107,23 @@ impl Durability {
         last: Index,
         now_ms: u64,
     ) {
-        let handed_ms = now_ms;
-        let since_ms = now_ms;
-        let majority_ms = None;
+        debug_assert!(
+            self.queue.back().is_none_or(|newest| newest.number < number),
+            "Readys are submitted to the disk in order"
+        );
+
         self.queue.push_back(Pending {
             number,
             hard_state,
             last,
-            handed_ms,
-            since_ms,
-            majority_ms,
+            handed_ms: now_ms,
+            since_ms: now_ms,
+            majority_ms: None,
             awaited_since_ms: None,
         });
     }
 
-    /// Records that Readys up to `number` are durable. The stall timer restarts for the next one.
+    /// Records that all Readys up to `number` are durable, and restarts the stall timer for the next pending write.
     pub(super) fn confirm(&mut self, number: ReadyNumber, now_ms: u64) {
         let Some(oldest) = self.queue.front().filter(|oldest| oldest.number <= number) else {
             return;
@@ -136,7 +139,7 @@ impl Durability {
         }
     }
 
-    /// Records that the log was truncated after `last`, so no write makes later entries durable.
+    /// Records that the log was truncated after `last`. Pending writes may contain truncated entries, which must not count as durable when those writes finish.
     pub(super) fn truncate(&mut self, last: Index) {
         self.index = self.index.min(last);
         for pending in &mut self.queue {

@@ -1,26 +1,17 @@
-//! Elections: who may become leader, and when a leader must step down (§5.2, §5.4.1).
+//! Elections: which server may become leader, and when a leader must step down (§5.2, §5.4.1).
 //!
-//! Four additions prevent needless elections and leaders that cannot commit:
-//! - *Pre-vote* (thesis §9.6): a server asks whether it could win before it enters a new term, so a
-//!   server that returns from a partition does not depose the leader.
-//! - *Stickiness* (§6, thesis §4.2.3): a server refuses to vote while it has had contact with a
-//!   leader within the election timeout, so a removed server cannot depose the leader either.
-//! - *Check-quorum* (thesis §6.2): a leader steps down after an election timeout without contact
-//!   with a majority. Otherwise stickiness could preserve a leader that cannot commit.
-//! - *Stalled disks*: a server with a stalled disk does not campaign, and such a leader gives way (`stall`).
+//! Four extensions prevent needless elections and leaders that cannot commit:
+//! - *Pre-vote* (thesis §9.6): a server asks whether it could win before it enters a new term, so a server that returns from a partition does not depose the leader.
+//! - *Leader stickiness* (§6, thesis §4.2.3): a server grants no vote if it has had contact with a leader within the election timeout, so a removed server cannot depose the leader either.
+//! - *Check-quorum* (thesis §6.2): a leader steps down after an election timeout without contact with a majority. Otherwise stickiness could preserve a leader that cannot commit.
+//! - *Stalled disks*: a server with a stalled disk does not campaign, and a leader with a stalled disk steps down (`stall`).
 //!
-//! Three rules let an election succeed however long it takes, and whatever the timeouts are:
-//! - A server takes part in no further pre-vote until its term and vote are durable. After a vote, it
-//!   grants none for the time that the disks add to an election.
-//! - A candidate counts late votes, until it wins the pre-vote for the next term. Meanwhile it asks again those that
-//!   have refused.
-//! - Of two simultaneous pre-votes, the one with the shorter log, the worse `rank` or the greater id ends at once. If
-//!   no election follows, it goes on the next time. A server waits for a preferred rival for two heartbeats at most.
+//! Three rules let an election succeed even if it takes longer than the election timeout:
+//! - A server neither starts nor grants a pre-vote until its term and vote are durable. After it has voted, it grants no pre-vote for the time that disk writes add to an election.
+//! - A candidate keeps counting late votes until it wins the pre-vote for the next term. Meanwhile it repeats its request to the voters that rejected it.
+//! - If two servers run a pre-vote at the same time, the one with the less up-to-date log, the worse `rank` or the greater id abandons its pre-vote, so that the votes do not split. If no election follows, that server does not yield the next time. A server waits at most two extra heartbeat intervals for a preferred candidate.
 //!
-//! A learner campaigns only if it blocks an election. A voter may hold a promotion that a later leader
-//! has overwritten in the learner's log. That voter needs the learner's vote, and its log is too old to get it.
-//! Like a removed server (thesis §4.2.2), the learner counts only voters, and hands over after its first
-//! commit. Safety depends on the majorities and on the comparison of logs, not on the candidate's own vote.
+//! A learner campaigns only if the cluster could otherwise elect no leader. This happens when a voter's log has the learner's promotion, but a later leader has overwritten that entry in the learner's log. The voter then needs the learner's vote, and its log is too old to get it. Like a removed server (thesis §4.2.2), the learner counts only the votes of voters, and transfers leadership after its first commit. This is safe, because safety depends on majorities and on the comparison of logs, not on the candidate's own vote.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,10 +26,10 @@ use super::status::RecentCommits;
 use super::{Leader, Raft, Role};
 use crate::types::{ELECTION_TIMEOUT_MS, Entry, HardState, NodeId, Term};
 
-/// The least interval between two pre-votes after the leader's death. Others may notice it a little later.
+/// The minimum interval between two pre-votes after the leader's process was found dead. The pre-vote is retried because the other voters reject it until they have detected the failure too.
 const MIN_RETRY_MS: u64 = 10;
 
-/// The votes received in a campaign. A voter is in at most one of the sets.
+/// The votes or pre-votes received in one campaign. A voter is in at most one of the sets.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Ballot {
     granted: BTreeSet<NodeId>,
@@ -49,18 +40,18 @@ pub(super) struct Ballot {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Campaign {
     votes: Ballot,
-    /// The pre-votes for the next term, once the votes are overdue.
+    /// The pre-votes for the next term. A candidate starts that pre-vote when its election times out, and keeps counting the votes of the current term meanwhile.
     next: Option<Ballot>,
 }
 
-/// The pre-votes that a server has granted since it has last had a leader or a new term.
+/// Tracks the other candidates to which this server has granted pre-votes, to avoid split votes. It is reset by contact with a leader and by a new term.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Rivals {
-    /// One was for a better candidate.
+    /// True if this server has granted a pre-vote to a candidate that is better suited to lead than itself.
     has_better: bool,
-    /// It has given its own pre-vote up for one.
+    /// True if this server has already abandoned its own pre-vote in favour of a better candidate. It then does not do so again.
     pub(super) has_yielded: bool,
-    /// The less preferred ones that it has asked in return.
+    /// The less preferred candidates whose pre-vote request this server has answered with a request of its own.
     challenged: BTreeSet<NodeId>,
 }
 
@@ -72,29 +63,37 @@ impl Ballot {
         } else if !granted && !self.granted.contains(&voter) {
             self.refused.insert(voter);
         }
+        debug_assert!(
+            !(self.granted.contains(&voter) && self.refused.contains(&voter)),
+            "a voter is counted at most once"
+        );
     }
 }
 
 impl Raft {
-    /// Adopts the message's term if it is newer. Returns whether the message must be handled.
+    /// Compares the message's term with the current term, and becomes a follower if the message's term is newer. Returns whether the caller must handle the message. A leader or candidate of an older term is sent the current term.
     pub(super) fn admit(&mut self, from: NodeId, message: &Message) -> bool {
+        // A pre-vote carries a term that its candidate has not entered, so it must not change this server's term.
         if message.is_hypothetical() {
             return true;
         }
+
         let term = message.term();
         if term > self.term() {
+            // Leader stickiness: ignore the vote request, so that it cannot depose a working leader.
             if message.is_uninvited_campaign() && self.hears_a_leader() {
                 return false;
             }
             self.become_follower(term.min(Term(self.term().0 + MAX_TERM_STEP)));
         }
+
         if term < self.term() && message.claims_the_term() {
             self.send(from, Message::NewerTerm { term: self.term() });
         }
         term == self.term()
     }
 
-    /// Follows `leader`, which has sent a message in the current term.
+    /// Becomes or stays a follower of `leader`, which has sent a message in the current term, and resets the election timer.
     ///
     /// # Panics
     /// When another server, or this one, already leads the term: two leaders in a term are unsafe.
@@ -106,13 +105,18 @@ impl Raft {
             self.term(),
             self.leader
         );
+
         self.role = Role::Follower;
         self.leader = Some(leader);
         self.rivals = Rivals::default();
         self.blocks_election = false;
-        if self.leader_contact_term.replace(self.term()) == Some(self.term()) {
+
+        // A long gap between two messages of the same leader shows that the election timeout is too short for this network.
+        if self.leader_contact_term == Some(self.term()) {
             self.config.timing.heard_after(self.now_ms - self.leader_contact_ms);
         }
+        self.leader_contact_term = Some(self.term());
+
         self.leader_contact_ms = self.now_ms;
         self.hurry_until_ms = 0;
         self.voted_at_ms = None;
@@ -134,16 +138,19 @@ impl Raft {
         }
     }
 
+    /// Restarts the election timer with a random time between one and two timeouts.
     pub(super) fn reset_election_deadline(&mut self) {
         let timing = &self.config.timing;
         let timeout_ms = if self.now_ms < self.hurry_until_ms {
+            // The leader's process is known to be dead, so retry as soon as replies can have arrived.
             MIN_RETRY_MS.max(2 * timing.round_trip_ms())
         } else if self.term() == self.first_term && self.leader_contact_term.is_none() {
-            // A long timeout spares a leader, and must not delay the first one.
+            // This server has seen neither a leader nor a new term since it started. A long election timeout protects an existing leader, but here it would only delay the first election, so cap it.
             timing.election_ms().min(ELECTION_TIMEOUT_MS.max(3 * timing.round_trip_ms()))
         } else {
             timing.election_ms()
         };
+
         let random_ms = self.prng.below(timeout_ms);
         self.election_deadline_ms = self.now_ms.saturating_add(timeout_ms + random_ms);
     }
@@ -156,7 +163,7 @@ impl Raft {
         !configuration.is_joint() && configuration.voters.iter().eq([&id])
     }
 
-    /// Starts no pre-vote and grants no vote before `until_ms`. A later call replaces that time.
+    /// Prevents this server from starting a pre-vote or granting a vote before `until_ms`. A later call replaces that time.
     pub fn abstain_until(&mut self, until_ms: u64) {
         self.abstains_until_ms = until_ms;
     }
@@ -179,25 +186,30 @@ impl Raft {
         self.blocks_election = false;
     }
 
+    /// Runs the leader's periodic work: steps down if it can no longer lead, and otherwise sends the heartbeats that are due.
     pub(super) fn tick_leader(&mut self) {
         if !self.has_majority_contact() {
-            // No successor is told to campaign: without a majority it could not win either.
+            // Do not transfer leadership: a successor could not win without a majority either.
             self.outbox.step_down = Some(StepDown::NoMajority);
             self.config.timing.back_off();
             self.step_down();
             return;
         }
+
         if self.is_stalled_alone() {
             self.outbox.step_down = Some(StepDown::StalledDisk);
             self.hand_over_and_step_down();
             return;
         }
+
         if !self.reaches_majority() {
             self.outbox.step_down = Some(StepDown::Undelivered);
             return self.step_aside();
         }
+
         self.expire_transfer();
         self.probe_disks();
+
         let Role::Leader(leader) = &mut self.role else { return };
         if self.now_ms >= leader.heartbeat_deadline_ms {
             leader.heartbeat_deadline_ms = self.now_ms + self.config.timing.heartbeat_ms();
@@ -217,18 +229,20 @@ impl Raft {
         if let Role::Candidate(_) = self.role {
             self.config.timing.back_off();
         }
+
         self.become_follower(self.term().next());
         self.hard_state.vote = Some(self.config.id);
         self.role = Role::Candidate(Campaign::default());
         self.reset_election_deadline();
+
         let last = self.log.last();
         let term = self.term();
         self.send_to_voters(|| Message::Vote { term, last, transfer });
     }
 
-    /// Returns whether this server may campaign. A server that its latest configuration removes may
-    /// do so until that configuration is committed: voters without the entry may need its vote to
-    /// win, and this server refuses it because its own log is longer (thesis §4.2.2).
+    /// Returns whether this server may campaign: it may be a voter, its disk is not stalled, its term and vote are durable, and it is not installing a snapshot.
+    ///
+    /// A server that its latest configuration removes may campaign until that configuration is committed. Voters without that entry may need its vote to win, and it rejects them because its own log is longer (thesis §4.2.2).
     pub(super) fn may_campaign(&self) -> bool {
         (self.log.may_be_voter(self.config.id) || self.blocks_election)
             && !self.is_stalled_for(self.stall_ms())
@@ -244,6 +258,7 @@ impl Raft {
         }
     }
 
+    /// Answers a pre-vote request for `term` from a candidate whose log ends at `last`.
     pub(super) fn on_pre_vote(&mut self, from: NodeId, term: Term, last: Position) {
         let voting_ms = self.config.timing.voting_ms();
         let granted = term > self.term()
@@ -252,11 +267,15 @@ impl Raft {
             && !self.hears_a_leader()
             && self.durability.has(self.hard_state)
             && last.is_up_to_date_with(self.log.last());
+
         if granted {
             self.settle_rivalry(from, last);
         }
+
+        // A candidate that asks a learner for its vote counts that learner as a voter. If the candidate's log is too old to get the vote, the learner may be the only server that can win, so it must campaign.
         self.blocks_election |= last.term < self.log.last().term
             && self.log.configuration().learners.contains(&self.config.id);
+
         let term = if granted { term } else { self.term() };
         self.send(from, Message::PreVoteReply { term, granted });
     }
@@ -268,9 +287,11 @@ impl Raft {
         else {
             return;
         };
+        // A grant for another term answers an earlier pre-vote of this server.
         if granted && term != next_term {
             return;
         }
+
         ballot.record(from, granted);
         match quorum::outcome(self.log.configuration(), &ballot.granted, &ballot.refused) {
             Outcome::Won => self.campaign(false),
@@ -284,12 +305,14 @@ impl Raft {
         let is_free = is_free && self.now_ms >= self.abstains_until_ms;
         let granted = (is_free || self.hard_state.vote == Some(from))
             && last.is_up_to_date_with(self.log.last());
+
         if granted {
             self.hard_state.vote = Some(from);
             self.voted_at_ms = Some(self.now_ms);
             self.end_pre_vote();
             self.reset_election_deadline();
         }
+
         self.send(from, Message::VoteReply { term: self.term(), granted });
     }
 
@@ -312,14 +335,15 @@ impl Raft {
             Role::Candidate(campaign) => campaign.next = Some(Ballot::default()),
             role => *role = Role::PreCandidate(Ballot::default()),
         }
+
         let message = Message::PreVote { term: self.term().next(), last: self.log.last() };
         self.send_to_voters(|| message.clone());
         self.on_pre_vote_reply(self.config.id, self.term().next(), true);
     }
 
-    /// Asks the voters again that have refused a candidate. One that has just started abstains for a moment, and its
-    /// vote may be the missing one. The next term is no way out then: after a stall of their disks, those that have
-    /// voted refuse pre-votes for many seconds.
+    /// Repeats a candidate's vote request to the voters that have rejected it.
+    ///
+    /// A voter that has just started rejects all requests for a short time, and its vote may be the missing one. Moving on to the next term would be slow: after a disk stall, the voters that have already voted reject pre-votes for many seconds.
     fn repeat_refused_requests(&mut self) {
         let Role::Candidate(campaign) = &mut self.role else { return };
         let refused = std::mem::take(&mut campaign.votes.refused);
@@ -331,6 +355,7 @@ impl Raft {
         }
     }
 
+    /// Abandons this server's running pre-vote, if any. A candidate stays a candidate in its current term.
     fn end_pre_vote(&mut self) {
         match &mut self.role {
             Role::PreCandidate(_) => self.step_down(),
@@ -339,7 +364,7 @@ impl Raft {
         }
     }
 
-    /// Returns whether a rival, whose log ends at `last`, should lead rather than this server.
+    /// Returns whether another candidate, whose log ends at `last`, should lead rather than this server. The more up-to-date log wins, then the preferred rank, then the smaller id.
     fn is_better(&self, rival: NodeId, last: Position) -> bool {
         if last != self.log.last() {
             return last.is_up_to_date_with(self.log.last());
@@ -347,7 +372,7 @@ impl Raft {
         self.preference_over(rival).then(rival.cmp(&self.config.id)).is_lt()
     }
 
-    /// Returns the pre-votes that this server collects.
+    /// Returns the pre-votes received so far, or `None` if this server is not running a pre-vote.
     fn pre_ballot(&mut self) -> Option<&mut Ballot> {
         match &mut self.role {
             Role::PreCandidate(ballot) => Some(ballot),
@@ -356,14 +381,13 @@ impl Raft {
         }
     }
 
-    /// Leaves the election to the better of this server and a rival whose pre-vote it grants, so that the votes do
-    /// not split.
+    /// Avoids a split vote when this server grants another candidate's pre-vote. If that candidate is better, this server abandons its own pre-vote. If this server has the preferred rank, it competes with a pre-vote of its own.
     fn settle_rivalry(&mut self, rival: NodeId, last: Position) {
         let is_hurried = self.now_ms < self.hurry_until_ms;
         if self.is_better(rival, last) {
             self.rivals.has_better = true;
 
-            // The rival may never get its replies. So outside a hurry this server yields only once, and its deadline stays.
+            // The other candidate may be unable to receive replies, and would then block every pre-vote of this server. So this server yields only once and keeps its election deadline, except in the fast election after a leader's crash.
             if self.pre_ballot().is_some() && !self.rivals.has_yielded {
                 self.rivals.has_yielded = !is_hurried;
                 self.end_pre_vote();
@@ -373,19 +397,20 @@ impl Raft {
         }
 
         if is_hurried {
-            // The winner's vote may queue behind writes of its log.
+            // Give the election time to finish before the next pre-vote: the winner's vote may queue behind writes of its log.
             self.reset_election_deadline();
             self.election_deadline_ms += self.config.timing.voting_ms() * 3 / 2;
 
-            // A preferred rival may be at another site, at a distance that is not yet measured.
+            // A preferred candidate gets extra time, because it may be at another site whose round-trip time has not been measured yet.
             if self.preference_over(rival).is_lt() {
                 self.election_deadline_ms += 2 * self.config.timing.heartbeat_ms();
             }
         }
     }
 
-    /// Asks a less preferred rival for its pre-vote. That request precedes this server's grant, so the rival yields
-    /// before it can win. It is sent once, because only the rival may be able to win.
+    /// Sends a pre-vote request to a candidate with a less preferred rank.
+    ///
+    /// The request arrives before this server's grant, so that candidate yields before it can win. Each candidate is challenged only once, because it may be the only server that is able to win.
     fn challenge(&mut self, rival: NodeId) {
         if !self.rivals.challenged.insert(rival) {
             return;
@@ -436,12 +461,14 @@ impl Raft {
             failed_transfers: Default::default(),
             stall: Stall::default(),
         }));
+
         self.leader = Some(id);
         self.incoming = None;
+        // Entries of earlier terms can only commit together with an entry of this term (§5.4.2).
         self.append_as_leader(Entry::noop(next_index, self.term()));
     }
 
-    /// Returns whether a leader was in contact within the election timeout.
+    /// Returns whether this server is the leader, or has had contact with the leader within the election timeout.
     #[must_use]
     pub fn hears_a_leader(&self) -> bool {
         let silent_ms = self.now_ms - self.leader_contact_ms;

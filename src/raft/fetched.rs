@@ -1,10 +1,10 @@
-//! Holds the entries that were read from the disk for one reader: a follower, or this server's store.
+//! Buffers log entries that were read back from the disk, until they are sent to a follower or applied on this server.
 
 use std::collections::VecDeque;
 
 use crate::types::{Entry, Index};
 
-/// The rest of the last read, and whether another one is under way.
+/// The unused entries of the last disk read, and whether another read is in progress.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Fetched {
     entries: VecDeque<Entry>,
@@ -12,30 +12,35 @@ pub(super) struct Fetched {
 }
 
 impl Fetched {
-    /// Returns the entries from `index` on, if the first one is here. Drops all that are of no use.
+    /// Drops the buffered entries before `index`, and returns the rest. If the entry at `index` is not buffered, drops all entries and returns none.
     pub(super) fn from(&mut self, index: Index) -> impl Iterator<Item = &Entry> {
         while self.entries.pop_front_if(|entry| entry.index() != index).is_some() {}
         self.entries.iter()
     }
 
-    /// Returns true if the entry at `index` must be read now. [`fill`](Fetched::fill) must follow.
+    /// Marks a read as in progress and returns true, unless the entry at `index` is buffered or a read is already in progress. After true, the caller must read from `index` and call [`fill`](Fetched::fill).
     pub(super) fn begin_read(&mut self, index: Index) -> bool {
         let is_missing = self.from(index).next().is_none();
-        is_missing && !std::mem::replace(&mut self.is_reading, true)
+        if !is_missing || self.is_reading {
+            return false;
+        }
+
+        self.is_reading = true;
+        true
     }
 
-    /// Ends the read.
+    /// Ends the read in progress, and replaces the buffer with the entries that it returned.
     pub(super) fn fill(&mut self, entries: Vec<Entry>) {
         *self = Fetched { entries: entries.into(), is_reading: false };
     }
 
-    /// Drops the entries.
+    /// Drops the buffered entries and frees their memory. A read in progress is not affected.
     pub(super) fn clear(&mut self) {
         self.entries = VecDeque::new();
     }
 }
 
-/// Returns the first of `entries`, and as many further ones as fit in `max_bytes` with it.
+/// Returns the longest prefix of `entries` that fits in `max_bytes`. The first entry is always included, even if it is larger.
 pub(super) fn bounded<'a>(
     entries: impl Iterator<Item = &'a Entry>,
     max_bytes: usize,

@@ -1,8 +1,6 @@
 //! The follower's side of replication (§5.3): stores entries and advances the commit index.
 //!
-//! Uncommitted entries of a follower may conflict with the leader's. They are truncated from the
-//! first conflict on, and only there: an old append may end before the follower's log does, and the
-//! entries after it may already be acknowledged.
+//! Uncommitted entries of a follower may conflict with the leader's. The follower truncates its log only at a conflicting entry, never just because an append ends earlier than its log. A delayed append may do that, and the entries after it may already be acknowledged.
 
 use super::message::{Message, Position};
 use super::{Raft, Role};
@@ -18,16 +16,18 @@ impl Raft {
     ) {
         self.follow(from);
         if self.is_installing() {
-            // The log is about to restart after the snapshot. The leader will probe again.
+            // The snapshot that is being installed will replace the log, so ignore the append. The leader will probe again.
             return;
         }
+
         if prev.index >= self.log.commit() && !self.log.holds(prev) {
             let hint = self.log.last_not_above(prev);
             let rejected = Message::Rejected { term: self.term(), prev_index: prev.index, hint };
             self.send(from, rejected);
             return;
         }
-        // Entries up to the commit index match every leader's, even if they were compacted.
+
+        // Committed entries are the same in every leader's log, so the logs match at least up to the commit index, even if those entries were compacted.
         let sent_to = entries.last().map_or(prev.index, Entry::index);
         let verified = sent_to.max(self.log.commit());
         self.store(entries);
@@ -64,6 +64,7 @@ impl Raft {
             position.index > self.log.commit() && !self.log.holds(position)
         };
         let Some(first_new) = entries.iter().position(is_new) else { return };
+
         let from = entries[first_new].index();
         if from <= self.log.last_index() {
             self.log.truncate(from);

@@ -1,15 +1,15 @@
-//! Measures how long a server takes to store entries: a follower with its link, or the leader's own disk.
+//! Measures how long a server takes to store entries: a follower including its network link, or the leader's own disk.
 //!
-//! Some messages and disk writes can be saved by waiting for a server's acknowledgement. The leader does that
-//! only while the server is quick and punctual, so that no client notices the wait.
+//! The leader can save messages and disk writes by waiting for one server's acknowledgement before it sends more. It does so only while that server is fast and not overdue, so that the wait adds no noticeable latency for clients.
 
-/// The longest average time of a quick server, in µs. A local disk on a busy machine needs up to half of that, and
-/// must not cross the limit by chance: the further writes would make it slower still.
+/// The highest average latency at which a server counts as fast, in µs.
+///
+/// A local disk on a busy machine needs up to half of this. The margin keeps such a disk from crossing the limit by chance: the leader would then batch less, and the extra writes would make the disk slower still.
 const QUICK_US: u64 = 3_000;
-/// The time by which an acknowledgement is late, beyond twice the average.
+/// An acknowledgement is overdue after twice the average latency plus this margin.
 const LATE_MS: u64 = 3;
 
-/// The moving average of the time from the departure of entries to their acknowledgement.
+/// The exponential moving average of the time from sending entries to their acknowledgement.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Latency {
     average_us: u64,
@@ -24,7 +24,7 @@ impl Latency {
         self.average_us
     }
 
-    /// Returns the time until which it is worth waiting for the acknowledgement of entries that left at `sent_ms`.
+    /// Returns the time until which it is worth waiting for the acknowledgement of entries sent at `sent_ms`. For a slow server that is `sent_ms` itself, so the leader does not wait.
     pub(super) fn expected_until_ms(self, sent_ms: u64) -> u64 {
         if self.average_us > QUICK_US {
             return sent_ms;
@@ -32,7 +32,7 @@ impl Latency {
         sent_ms + 2 * self.average_us / 1000 + LATE_MS
     }
 
-    /// Returns whether the server is quick, and not late with the entries that left at `oldest_ms`, if any did.
+    /// Returns whether the server is fast and not overdue. `oldest_ms` is the send time of its oldest unacknowledged entries, if there are any.
     pub(super) fn is_prompt(self, oldest_ms: Option<u64>, now_ms: u64) -> bool {
         now_ms < self.expected_until_ms(oldest_ms.unwrap_or(now_ms))
     }

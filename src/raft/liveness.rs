@@ -1,43 +1,40 @@
-//! Handles the signs of life and death other than messages and silence.
+//! Handles evidence about the liveness of peers, other than complete messages and timeouts.
 //!
-//! - A refused dial shows that the leader's process is dead. The follower then neither sticks to it
-//!   nor waits for the election timeout. If the evidence is wrong, the others refuse the pre-vote, and
-//!   the leader's next message restores it.
-//! - A part of a long message counts as contact.
-//! - Silence during a pause of this server counts against no peer.
+//! - A refused connection shows that the leader's process is dead. The follower then drops leader stickiness and starts a pre-vote without waiting for the election timeout. If the leader is in fact alive, the other voters reject the pre-vote, and the leader's next message makes this server its follower again.
+//! - Receiving a part of a long message counts as contact with its sender.
+//! - Time in which this server's own process was paused does not count towards any peer's timeout.
 //!
-//! After a refused dial, all followers start a pre-vote at once, and all but the best give way. That
-//! takes one round trip. A fixed order would make the others wait for a follower that lags or is down.
+//! After a refused connection, all followers start a pre-vote at once, and all but the best candidate abandon theirs. This *fast election* picks a candidate in one round trip. If the followers campaigned in a fixed order instead, all would have to wait for a follower that lags or is down.
 
 use super::message::Message;
 use super::{Raft, Role};
 use crate::types::{HUNG_DISK_MS, NodeId, Timing};
 
 impl Raft {
-    /// Returns the present timeouts.
+    /// Returns the current timeouts.
     #[must_use]
     pub fn timing(&self) -> &Timing {
         &self.config.timing
     }
 
-    /// Returns the timeouts, to record a measurement.
+    /// Returns the timeouts mutably, so that the caller can record the measurements from which they are derived.
     pub fn timing_mut(&mut self) -> &mut Timing {
         &mut self.config.timing
     }
 
-    /// Returns whether the disk has confirmed no write for `limit_ms`, although it has one.
+    /// Returns whether a write is pending and the disk has completed none for `limit_ms`.
     #[must_use]
     pub fn is_stalled_for(&self, limit_ms: u64) -> bool {
         self.durability.is_stalled(self.now_ms, limit_ms)
     }
 
-    /// Returns whether the disk hangs. Writes also wait while a snapshot is installed, which does not count.
+    /// Returns whether the disk has completed no write for [`HUNG_DISK_MS`]. Returns false while a snapshot is being installed, because writes then wait for the installation.
     #[must_use]
     pub fn is_hung(&self) -> bool {
         self.is_stalled_for(HUNG_DISK_MS) && !self.is_installing()
     }
 
-    /// Handles a dial that the machine of `peer` refused: no process listens there.
+    /// Handles a refused connection to `peer`, which shows that no process listens there. If that peer is the leader, starts a pre-vote at once.
     pub fn dial_refused(&mut self, peer: NodeId, now_ms: u64) {
         self.advance_clock(now_ms);
         if self.known_leader() == Some(peer) {
@@ -47,7 +44,7 @@ impl Raft {
         }
     }
 
-    /// Handles a part of a message from `peer`.
+    /// Records that a part of a long message from `peer` has arrived. This counts as contact, so that a slow transfer causes no election.
     pub fn receiving(&mut self, peer: NodeId, now_ms: u64) {
         self.advance_clock(now_ms);
         let now_ms = self.now_ms;
@@ -55,21 +52,26 @@ impl Raft {
             progress.contacted(now_ms);
         } else if self.known_leader() == Some(peer) {
             self.follow(peer);
-            // The leader's heartbeats may be behind that message.
+            // The leader's heartbeats may be queued behind that message. Reply anyway, so that the leader does not step down for lack of contact.
             self.send(peer, Message::HeartbeatReply { term: self.term(), round: Message::TRAILER });
         }
     }
 
-    /// Records that this server has not run for the last `paused_ms`.
+    /// Records that this process did not run for the last `paused_ms`, and extends the election, contact, disk and transfer timeouts by that time. Messages may have arrived unread during the pause, so the pause is no evidence that a peer has failed.
     pub fn paused(&mut self, paused_ms: u64, now_ms: u64) {
         self.advance_clock(now_ms);
         let later = |at_ms: u64| (at_ms + paused_ms).min(self.now_ms);
         self.leader_contact_ms = later(self.leader_contact_ms);
         self.election_deadline_ms = self.election_deadline_ms.saturating_add(paused_ms);
         self.durability.postpone(paused_ms);
+
         if let Role::Leader(leader) = &mut self.role {
-            leader.progress.values_mut().for_each(|it| it.contacted(later(it.contact_ms())));
-            leader.transfer.iter_mut().for_each(|transfer| transfer.deadline_ms += paused_ms);
+            for progress in leader.progress.values_mut() {
+                progress.contacted(later(progress.contact_ms()));
+            }
+            if let Some(transfer) = &mut leader.transfer {
+                transfer.deadline_ms += paused_ms;
+            }
         }
     }
 }

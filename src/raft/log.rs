@@ -1,16 +1,17 @@
-//! The log, and the configurations that it contains. Only its recent entries are in memory.
+//! Stores the Raft log and the configurations that it contains. Only recent entries are kept in memory.
 //!
 //! ```text
-//!            base     snapshot                   emitted   commit    handed   last
+//!            base     snapshot                  applying   commit  submitted  last
 //!  compacted  |          |                          |        |         |       |
 //!  -----------+----------+---------------+----------+--------+---------+-------+
 //!             |      only on disk        |              in memory              |
 //! ```
 //!
-//! After a restart all entries are only on disk, so the store too gets them from there.
+//! Entries up to *applying* were returned in a Ready to be applied, as in etcd/raft. Entries up to *submitted* were returned in a Ready to be written to disk.
 //!
-//! The durable index (`durability`) lies between the first entry in memory and `handed`. On a slow disk it is
-//! below `emitted`: a majority has those entries, and this server does not need to be among it.
+//! After a restart all entries are only on disk, so they are read back from there to be applied.
+//!
+//! The durable index (see `durability`) lies between the first entry in memory and *submitted*. On a slow disk it can be below *applying*, because a majority can commit entries without this server.
 
 use std::collections::VecDeque;
 
@@ -19,7 +20,7 @@ use super::message::Position;
 use super::ready::ApplyLimit;
 use crate::types::{Configuration, Entry, EntryKind, Index, NodeId, SnapshotMeta, StoredLog};
 
-/// The most entries in memory, unless they are not emitted or not durable. Each may keep a larger buffer allocated.
+/// The number of entries in memory above which old ones are evicted. Entries that are not yet durable or not yet returned to be applied always stay. The count is limited as well as the size, because a small entry may keep a larger shared buffer allocated.
 const MAX_RECENT: usize = 512;
 
 /// The log of one server.
@@ -30,23 +31,21 @@ pub(super) struct Log {
     base: Position,
     /// The entries after `base` that are only on disk.
     stored: StoredLog,
-    /// The entries after those. All are contiguous, with terms that never decrease.
+    /// The newest entries, which follow those that are only on disk. The whole log is contiguous, and its terms never decrease.
     recent: VecDeque<Entry>,
     recent_bytes: usize,
-    /// Stored entries that are not emitted yet.
+    /// Committed entries that were read back from the disk and wait to be applied.
     fetched: Fetched,
-    /// The newest durable snapshot. Its index is at least `base.index` and at most `emitted`.
+    /// The newest durable snapshot. Its index is at least `base.index`, and at most the last index that was returned to be applied.
     snapshot: SnapshotMeta,
     /// The commit index: a majority has stored the entries up to it, and they never change. It
     /// never falls and never exceeds the last index.
     commit: Index,
-    /// Entries up to this index were returned to be applied. It never falls, so each entry is
-    /// returned once. It never exceeds `commit` or `handed`.
+    /// Entries up to this index were returned in a Ready to be applied. It never falls, so each entry is returned once. It never exceeds the commit index or the last index submitted to the disk.
     emitted: Index,
-    /// Entries up to this index were returned to be written to disk. Truncation lowers it.
+    /// Entries up to this index were returned in a Ready to be written to disk. Truncation lowers it.
     handed: Index,
-    /// Configurations by rising index. The first one can no longer be truncated. The last one is
-    /// active: a configuration takes effect when it is appended (§6).
+    /// The configurations with their indexes, oldest first. The first is committed, so truncation never removes it. The last is active, because a configuration takes effect when it is appended (§6).
     configurations: Vec<(Index, Configuration)>,
 }
 
@@ -61,6 +60,7 @@ impl Log {
             "the stored entries do not follow the snapshot at {}",
             snapshot.index
         );
+
         let mut configurations = vec![(snapshot.index, snapshot.configuration.clone())];
         configurations.extend(stored.configurations().iter().map(configuration_in));
         let mut log = Log {
@@ -75,13 +75,14 @@ impl Log {
             configurations,
             snapshot,
         };
+
         let base_index = log.base.index;
         let at_base = entries.iter().find(|entry| entry.index() == base_index);
         if at_base.is_some_and(|entry| entry.term() != log.base.term) {
-            // The server crashed after it installed the snapshot and before it dropped the log that
-            // conflicts with it (§7).
+            // The server crashed after it installed the snapshot, but before it deleted the old log that conflicts with the snapshot. Discard those entries now (§7).
             return log;
         }
+
         for entry in entries.into_iter().skip_while(|entry| entry.index() <= base_index) {
             log.append(entry);
         }
@@ -158,7 +159,7 @@ impl Log {
         Some(Position { index, term })
     }
 
-    /// Returns whether the log holds the entry at `position`.
+    /// Returns whether the log has an entry with the index and term of `position`.
     pub(super) fn holds(&self, position: Position) -> bool {
         self.position(position.index) == Some(position)
     }
@@ -189,7 +190,7 @@ impl Log {
         entries.map(Entry::len_bytes).sum()
     }
 
-    /// Asserts the order of the indexes, given that the log is durable up to `durable`.
+    /// Asserts the invariants between the log's indexes. `durable` is the index up to which the log is on disk.
     pub(super) fn assert_order(&self, durable: Index) {
         assert!(self.emitted <= self.commit, "only committed entries are applied");
         assert!(self.commit <= self.last_index(), "committed entries are in the log");
@@ -213,13 +214,14 @@ impl Log {
         self.recent.push_back(entry);
     }
 
-    /// Drops the entries from `from` on. Configurations among them are no longer active (§6).
+    /// Drops the entry at the given index and all later entries. Configurations among them are no longer active (§6).
     pub(super) fn truncate(&mut self, from: Index) {
         assert!(
             from > self.commit,
             "entry {from} conflicts with the leader's, but entries up to {} are committed",
             self.commit
         );
+
         while let Some(entry) = self.recent.pop_back_if(|entry| entry.index() >= from) {
             self.recent_bytes -= entry.len_bytes();
         }
@@ -240,7 +242,7 @@ impl Log {
         self.commit = self.commit.max(index);
     }
 
-    /// Returns the entries that were not yet passed to the disk, and marks them as passed.
+    /// Returns the entries that were not yet submitted to the disk, and marks them as submitted.
     pub(super) fn take_unhanded(&mut self) -> Vec<Entry> {
         let entries = self.from(self.handed.next()).cloned().collect();
         self.handed = self.last_index();
@@ -260,6 +262,7 @@ impl Log {
             ApplyLimit::Durable => self.commit.min(durable),
             ApplyLimit::Committed => self.commit.min(self.handed),
         };
+
         let is_due = |entry: &&Entry| {
             entry.index() <= last && (entry.index() <= durable || !needs_own_disk(entry))
         };
@@ -270,22 +273,27 @@ impl Log {
             self.fetched.clear();
             bounded(self.from(first).take_while(is_due), max_bytes)
         };
+
+        debug_assert!(
+            entries.first().is_none_or(|entry| entry.index() == first),
+            "entries are applied without a gap"
+        );
         self.emitted = entries.last().map_or(self.emitted, Entry::index);
         entries
     }
 
-    /// Returns the next entry to emit, once, if it must be read from the disk.
+    /// Returns the index from which the driver must read, if the next entry to apply is only on disk. Returns `None` if that entry is already buffered or a read is in progress.
     pub(super) fn begin_read(&mut self) -> Option<Index> {
         let next = self.emitted.next();
         (self.is_stored(next) && self.fetched.begin_read(next)).then_some(next)
     }
 
-    /// Ends that read.
+    /// Buffers the entries that the driver has read from the disk to be applied.
     pub(super) fn end_read(&mut self, entries: Vec<Entry>) {
         self.fetched.fill(entries);
     }
 
-    /// Drops emitted entries up to `durable` from the memory while all take more than `max_bytes`.
+    /// Evicts the oldest entries from memory while the entries there exceed `max_bytes` or [`MAX_RECENT`]. An entry is only evicted once it is durable and was returned to be applied.
     pub(super) fn evict(&mut self, durable: Index, max_bytes: usize) {
         let first_kept = self.emitted.min(durable).next();
         while (self.recent_bytes > max_bytes || self.recent.len() > MAX_RECENT)
@@ -293,7 +301,7 @@ impl Log {
         {}
     }
 
-    /// Drops the first entry from the memory if it is before `end`. Returns whether it was.
+    /// Evicts the oldest entry from memory if its index is before `end`. Returns whether an entry was evicted.
     fn evict_before(&mut self, end: Index) -> bool {
         let Some(entry) = self.recent.pop_front_if(|entry| entry.index() < end) else {
             return false;
@@ -322,6 +330,7 @@ impl Log {
             meta.index,
             meta.term
         );
+
         if meta.index > self.snapshot.index {
             self.snapshot = meta;
         }
@@ -331,6 +340,10 @@ impl Log {
             self.stored.drop_before(first_kept);
             self.base = base;
         }
+
+        debug_assert!(self.base.index <= self.snapshot.index, "the snapshot covers all compacted entries");
+
+        // Of the configurations in compacted entries, keep only the latest: it is still in effect at the first kept entry.
         let in_force =
             self.configurations.partition_point(|(index, _)| *index <= first_kept.prev());
         self.configurations.drain(..in_force.saturating_sub(1));
@@ -356,18 +369,18 @@ impl Log {
         self.configurations.last().expect("the first configuration is never dropped")
     }
 
-    /// Returns the position before the entries in memory.
+    /// Returns the position of the last entry that is only on disk, or the base if there is none. The entries in memory follow it.
     fn last_stored(&self) -> Position {
         self.stored.last().map_or(self.base, |(index, term)| Position { index, term })
     }
 
+    /// Returns the entry at `index` if it is in memory.
     pub(super) fn get(&self, index: Index) -> Option<&Entry> {
         self.from(index).next().filter(|entry| entry.index() == index)
     }
 }
 
-/// Returns whether an entry changes the members or the format. A server acts on those outside its log,
-/// for example by deleting files, so a crash must not take them back.
+/// Returns whether an entry must be durable on this server before it is applied: a configuration change or a format upgrade. Applying these has effects outside the log, such as deleting files, so a crash must not lose the entry afterwards.
 fn needs_own_disk(entry: &Entry) -> bool {
     entry.kind() == EntryKind::Configuration || entry.upgrade().is_some()
 }

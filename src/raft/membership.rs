@@ -1,4 +1,4 @@
-//! Changes the members of the cluster (§6, thesis §4).
+//! Changes the members of the cluster by joint consensus (§6, thesis §4).
 //!
 //! ```text
 //!   voters {1 2 3}      voters {1 2 4}, outgoing {1 2 3}      voters {1 2 4}
@@ -7,13 +7,9 @@
 //!                     | from its append on                  | when the joint one commits
 //! ```
 //!
-//! A server uses a configuration as soon as it appends it, committed or not, and until it is
-//! truncated; `log` tracks this. A change that keeps the voters changes no majority and takes a
-//! single entry.
+//! A server uses a configuration as soon as it appends it, committed or not, and until it is truncated; the `log` module tracks this. A change that leaves the voters unchanged affects no majority, so it needs only a single entry.
 //!
-//! The leader accepts a change only if the previous one is complete (committed and not joint) and
-//! an entry of its own term is committed. Otherwise two disjoint majorities could exist. This is
-//! the single-server bug of 2015, which joint consensus shares when configurations are uncommitted.
+//! The leader accepts a change only if the previous one is complete (committed and not joint) and an entry of its own term is committed. Otherwise two disjoint majorities could exist. This is the bug in single-server membership changes that was reported in 2015; joint consensus has it too while configurations are uncommitted.
 
 use std::collections::BTreeSet;
 
@@ -24,11 +20,10 @@ use super::progress::Progress;
 use super::{Raft, Role};
 use crate::types::{Configuration, Index, NodeId};
 
-/// The most members of a new configuration, learners included. It limits the size of the joint
-/// configuration, which also has the current voters, to what an entry may hold.
+/// The maximum number of members of a new configuration, including learners. The limit ensures that the joint configuration, which also lists the current voters, fits into one entry.
 const MAX_TARGET_MEMBERS: usize = 32;
 
-/// The reason why a configuration was not proposed. It is in no log and never becomes active.
+/// The reason why a configuration change was rejected. The configuration was not appended to the log and never becomes active.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum ChangeError {
     /// This server is not the leader.
@@ -46,7 +41,7 @@ pub enum ChangeError {
     /// The leader has not committed an entry of its own term yet.
     #[error("the leader is new and has committed nothing yet; try again soon")]
     NotReady,
-    /// The configuration at this index is uncommitted, or joint.
+    /// The previous change is incomplete: the configuration at this index is uncommitted or joint.
     #[error("the change at entry {0} is still under way; try again when it is done")]
     Pending(Index),
     /// The configuration is inconsistent.
@@ -63,7 +58,7 @@ impl Raft {
     /// change. The change is complete when a configuration that is not joint commits.
     ///
     /// # Errors
-    /// When the leader cannot accept the change, as [`ChangeError`] says.
+    /// When this server cannot accept the change; see [`ChangeError`].
     pub fn propose_configuration(&mut self, target: Configuration) -> Result<Index, ChangeError> {
         let Role::Leader(leader) = &self.role else {
             return Err(ChangeError::NotLeader { leader: self.leader });
@@ -71,6 +66,7 @@ impl Raft {
         if let Some(transfer) = &leader.transfer {
             return Err(ChangeError::Transferring { to: transfer.to() });
         }
+
         check(&target)?;
         if self.log.commit() < leader.term_start {
             return Err(ChangeError::NotReady);
@@ -81,6 +77,7 @@ impl Raft {
         if leader.unsettled_bytes >= MAX_UNSETTLED_BYTES {
             return Err(ChangeError::Full);
         }
+
         let current = self.log.configuration();
         let begun = if target.voters == current.voters { target } else { joint(current, target) };
         Ok(self.append_configuration(&begun))
@@ -91,17 +88,20 @@ impl Raft {
         self.log.configuration_index() > self.log.commit() || self.log.configuration().is_joint()
     }
 
-    /// Continues a change when the commit index moves: replaces a committed joint configuration by
-    /// its target, or stops replication to removed members and steps down if removed itself.
+    /// Continues a configuration change after the commit index has advanced.
+    ///
+    /// Once a joint configuration is committed, the leader appends the final configuration. Once that is committed, the leader stops replicating to removed members, and steps down if it is no longer a voter.
     pub(super) fn advance_membership(&mut self) {
         if self.log.configuration_index() > self.log.commit() {
             return;
         }
+
         if self.log.configuration().is_joint() {
             let target = without_outgoing(self.log.configuration());
             self.append_configuration(&target);
             return;
         }
+
         self.let_removed_go();
         if !self.log.configuration().is_voter(self.config.id) {
             self.replicate();
@@ -112,17 +112,18 @@ impl Raft {
     fn append_configuration(&mut self, configuration: &Configuration) -> Index {
         let index = self.log.last_index().next();
         self.append_as_leader(configuration.to_entry().seal(index, self.term()));
+
         let Role::Leader(leader) = &mut self.role else { return index };
         for &peer in configuration.members.keys().filter(|&&peer| peer != self.config.id) {
             leader.progress.entry(peer).or_insert_with(|| Progress::new(index, self.now_ms));
         }
-        // The new majority may already have confirmed the read rounds in flight.
+
+        // The majority of the new configuration may already have confirmed the read rounds in flight.
         self.finish_read_rounds();
         index
     }
 
-    /// Stops replication to removed members after a last message with the commit index. If it is
-    /// lost, a removed server can learn of its removal from any member.
+    /// Stops replicating to removed members, after sending each a last append with the commit index so that it learns of its removal. If that message is lost, the removed server can learn of its removal from any member.
     fn let_removed_go(&mut self) {
         let Role::Leader(leader) = &self.role else { return };
         let is_member = |peer: &&NodeId| self.log.configuration().contains(**peer);
@@ -131,6 +132,7 @@ impl Raft {
         if removed.is_empty() {
             return;
         }
+
         self.replicate();
         for peer in removed {
             let Role::Leader(leader) = &mut self.role else { return };
@@ -151,6 +153,7 @@ fn joint(current: &Configuration, target: Configuration) -> Configuration {
 
 /// Returns the target of a joint configuration.
 fn without_outgoing(joint: &Configuration) -> Configuration {
+    debug_assert!(joint.is_joint(), "only a joint configuration has outgoing voters to drop");
     let mut target = Configuration { outgoing: BTreeSet::new(), ..joint.clone() };
     target.members.retain(|id, _| joint.voters.contains(id) || joint.learners.contains(id));
     target

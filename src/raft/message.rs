@@ -1,4 +1,4 @@
-//! The messages that servers exchange. Each message carries the sender's term.
+//! Defines the messages that Raft servers exchange. Each message carries a term.
 
 use std::fmt;
 
@@ -22,7 +22,7 @@ impl From<&Entry> for Position {
     }
 }
 
-/// A message. [`Message::waits_for_disk`] says which ones must wait for the disk.
+/// A message between two Raft servers. Some may only be sent once the sender's state is durable; see [`Message::waits_for_disk`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Message {
     /// Asks for a vote in a possible campaign (thesis §9.6). It changes no state at the receiver.
@@ -45,7 +45,7 @@ pub enum Message {
         term: Term,
         /// The last entry of the sender's log.
         last: Position,
-        /// Whether the leader asked for the campaign. Stickiness is then ignored (thesis §3.10).
+        /// True if the campaign is part of a leadership transfer. Voters then respond even if they have recent contact with the leader (thesis §3.10).
         transfer: bool,
     },
     /// Answers a vote request.
@@ -55,7 +55,7 @@ pub enum Message {
         /// Whether the voter granted its vote.
         granted: bool,
     },
-    /// Sends entries (§5.3). Without entries it checks whether the logs match at `prev`, and commits up to there.
+    /// Replicates entries (AppendEntries, §5.3). An append without entries checks whether the logs match at `prev`, and lets the follower commit up to there.
     Append {
         /// The leader's term.
         term: Term,
@@ -79,24 +79,23 @@ pub enum Message {
         term: Term,
         /// The index of `prev` in the rejected append.
         prev_index: Index,
-        /// The follower's last position at or before `prev` whose term is at most that of `prev`.
-        /// The logs cannot match after it.
+        /// The follower's last position at or before `prev` whose term is at most that of `prev`. The logs cannot match after it, so the leader skips back to there for its next probe.
         hint: Position,
     },
-    /// Shows that the leader is alive.
+    /// Maintains leadership, carries the commit index, and confirms reads.
     Heartbeat {
         /// The leader's term.
         term: Term,
         /// The commit index, limited to the follower's match index.
         commit: Index,
-        /// The number of the heartbeat, which confirms read rounds (thesis §6.4).
+        /// The round number, which the reply repeats. A majority of replies confirms the reads of this and all earlier rounds (thesis §6.4).
         round: u64,
     },
     /// Answers a heartbeat and confirms that the sender still follows the leader.
     HeartbeatReply {
         /// The follower's term.
         term: Term,
-        /// The number of the answered heartbeat.
+        /// The round number of the heartbeat that is answered.
         round: u64,
     },
     /// Announces a new commit index when no append is due. It is not answered.
@@ -106,14 +105,14 @@ pub enum Message {
         /// The commit index, limited to the follower's match index.
         commit: Index,
     },
-    /// Asks for the index to apply before a follower serves a batch of reads (thesis §6.4).
+    /// Asks the leader for the read index of a follower's batch of reads: the index that the follower must apply before it serves them (thesis §6.4).
     ReadIndex {
         /// The follower's term.
         term: Term,
         /// The follower's number for the batch.
         batch: u64,
     },
-    /// Answers a `ReadIndex` after a round of heartbeats has confirmed the leader.
+    /// Answers a `ReadIndex` once a majority has confirmed that the sender is still the leader.
     ReadIndexReply {
         /// The leader's term.
         term: Term,
@@ -122,7 +121,7 @@ pub enum Message {
         /// The follower may serve the batch once this index is applied.
         index: Index,
     },
-    /// Tells the target of a leadership transfer to campaign at once (thesis §3.10).
+    /// Makes the target of a leadership transfer campaign at once (thesis §3.10).
     TimeoutNow {
         /// The leader's term.
         term: Term,
@@ -140,8 +139,7 @@ pub enum Message {
         /// Whether this is the last chunk of the file.
         last: bool,
     },
-    /// Asks for the next chunk. The last chunk is answered with [`Message::Appended`] instead, once
-    /// the snapshot is installed.
+    /// Acknowledges snapshot chunks, and names the next offset that the follower needs. The last chunk is answered with [`Message::Appended`] instead, once the snapshot is installed.
     SnapshotAck {
         /// The follower's term.
         term: Term,
@@ -150,7 +148,7 @@ pub enum Message {
         /// The follower holds all bytes before this offset.
         offset: u64,
     },
-    /// Tells a leader or candidate of an older term that its term is over.
+    /// Reports the current term to a leader or candidate of an older term, so that it steps down.
     NewerTerm {
         /// The sender's term.
         term: Term,
@@ -158,8 +156,7 @@ pub enum Message {
 }
 
 impl Message {
-    /// The round of a heartbeat that follows the entries on their link, and of its reply (`delivery`). It
-    /// confirms no read.
+    /// The round number that marks a heartbeat, and its reply, as a delivery check (see `delivery`). Such a heartbeat is sent on the same connection as the entries, so its reply proves that they arrived. It confirms no read.
     pub(super) const TRAILER: u64 = 0;
 
     /// Returns the term that the message carries.
@@ -188,9 +185,7 @@ impl Message {
     /// Returns whether the message may be sent only once the sender's state is durable: it reveals
     /// a term, a vote, stored entries or snapshot bytes that a crash must not undo.
     ///
-    /// Appends do not wait: a leader sends its entries at once and counts itself when they are
-    /// durable (thesis §10.2.1). Heartbeat replies do not wait: they say that the sender has not
-    /// voted in a later term, and votes are sent only when durable.
+    /// Appends do not wait: a leader sends its entries at once, and counts itself towards the majority when they are durable (thesis §10.2.1). Heartbeat replies do not wait either. They only state that the sender has not voted in a later term, and a vote is never sent before it is durable.
     #[must_use]
     pub fn waits_for_disk(&self) -> bool {
         match self {
@@ -213,7 +208,7 @@ impl Message {
         }
     }
 
-    /// Returns whether the message acknowledges all entries that an `earlier` one does, so that it can replace that.
+    /// Returns whether this message makes an `earlier` one redundant: both are append acknowledgements of the same term, and this one acknowledges at least as much.
     #[must_use]
     pub fn covers(&self, earlier: &Message) -> bool {
         match (self, earlier) {
@@ -225,7 +220,7 @@ impl Message {
         }
     }
 
-    /// Returns whether the message should overtake entries and snapshots on their way to its receiver.
+    /// Returns whether the message is time-critical, and should bypass the entries and snapshot chunks that are queued for its receiver.
     #[must_use]
     pub fn is_urgent(&self) -> bool {
         match self {
@@ -248,17 +243,17 @@ impl Message {
         }
     }
 
-    /// Returns whether the message carries a term that its candidate has not entered yet.
+    /// Returns whether the message is a pre-vote request or a granted pre-vote. These carry a term that the candidate has not entered yet, so the receiver must not adopt it.
     pub(super) fn is_hypothetical(&self) -> bool {
         matches!(self, Message::PreVote { .. } | Message::PreVoteReply { granted: true, .. })
     }
 
-    /// Returns whether the message is a vote request that the leader did not ask for.
+    /// Returns whether the message is a vote request that is not part of a leadership transfer.
     pub(super) fn is_uninvited_campaign(&self) -> bool {
         matches!(self, Message::Vote { transfer: false, .. })
     }
 
-    /// Returns whether the sender leads or campaigns. It must then be told if its term is over.
+    /// Returns whether only a leader or a candidate sends this message. If its term is outdated, the receiver responds with the current term so that the sender steps down.
     pub(super) fn claims_the_term(&self) -> bool {
         match self {
             Message::Vote { .. }
@@ -282,7 +277,7 @@ impl Message {
 }
 
 impl Position {
-    /// Returns whether this end of a log is at least as up-to-date as `other` (§5.4.1).
+    /// Returns whether a log that ends at this position is at least as up-to-date as one that ends at `other` (§5.4.1).
     pub(super) fn is_up_to_date_with(self, other: Position) -> bool {
         (self.term, self.index) >= (other.term, other.index)
     }

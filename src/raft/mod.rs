@@ -19,7 +19,7 @@
 //! term, durably, and a leader needs the votes of a majority. The leader appends proposals to its
 //! log and sends them to the followers. An entry of the current term is *committed*, with all
 //! entries before it, when a majority has stored it durably. Every later leader has it, because
-//! voters refuse a candidate whose log is less up-to-date than their own. All servers apply the
+//! voters reject a candidate whose log is less up-to-date than their own. All servers apply the
 //! committed entries in the same order.
 //!
 //! ```text
@@ -27,30 +27,26 @@
 //!     +----------+ ----------------> +--------------+ ---> +-----------+ ---> +--------+
 //!     | Follower |                   | PreCandidate |      | Candidate |      | Leader |
 //!     +----------+ <---------------- +--------------+      +-----------+      +--------+
-//!          ^        leader, newer term or refusals              |                 |
+//!          ^        leader, newer term or rejections            |                 |
 //!          +----------------------------------------------------+-----------------+
-//!           newer term; leader only: no majority, undelivered entries, outpaced disk, or removal
+//!           newer term; leader only: no majority, undelivered entries, stalled disk, or removal
 //! ```
 //!
-//! - `election`: pre-votes, votes, stickiness, check-quorum (§5.2, §5.4.1, thesis §6.2, §9.6).
-//! - `liveness`: evidence that a peer is dead or alive, and pauses of this server.
-//! - `delivery`: evidence that entries reach the followers.
-//! - `stall`: evidence that the leader's disk alone has stalled.
-//! - `replication`: the leader's pipelined appends and the commit index (§5.3, §5.4.2, thesis
-//!   §10.2.1); `progress` tracks one follower, and `latency` its speed.
-//! - `follower`: received appends, heartbeats and commits.
+//! - `election`: pre-votes, votes, leader stickiness, check-quorum (§5.2, §5.4.1, thesis §6.2, §9.6).
+//! - `liveness`: refused connections, partly received messages, and pauses of this process.
+//! - `delivery`: makes a leader step down if its entries do not reach the followers.
+//! - `stall`: makes a leader step down if only its own disk has stalled.
+//! - `replication`: the leader's pipelined appends and the commit index (§5.3, §5.4.2, thesis §10.2.1); `progress` tracks one follower, and `latency` its speed.
+//! - `follower`: received appends, heartbeats and commit notifications.
 //! - `membership`: joint consensus and learners (§6, thesis §4.2.1).
-//! - `read_index`: linearizable reads without log entries (thesis §6.4); `spacing` limits their rounds.
+//! - `read_index`: linearizable reads without log entries (thesis §6.4); `spacing` limits the rate of their heartbeat rounds.
 //! - `transfer`: leadership transfer (thesis §3.10); `rank` chooses the successor.
-//! - `snapshot`: transfer of snapshots to followers that need compacted entries (§7); `chunks` paces it.
-//! - `check`: refusal of messages that no correct member sends.
-//! - `log`, `fetched`, `durability`, `quorum`: the log, entries read from the disk, its durable part, and majorities.
+//! - `snapshot`: transfer of snapshots to followers that need compacted entries (§7); `chunks` has its flow control.
+//! - `check`: rejects messages that no correct member can have sent.
+//! - `log`, `fetched`, `durability`, `quorum`: the log, entries read back from the disk, the durable part of the log, and majorities.
 //!
 //! # Architecture invariants
-//! There is no clock, no I/O, and no randomness except the seeded [`Prng`]. A message that a crash
-//! could contradict is sent only after the state behind it is durable: [`Message::waits_for_disk`]
-//! names these messages, and [`Ready`] keeps them apart. Time may jump: every deadline is counted
-//! from the moment it is set, so a long stall causes one timeout, not several.
+//! There is no clock, no I/O, and no randomness except the seeded [`Prng`]. A message that a crash could contradict is sent only after the state that it reports is durable: [`Message::waits_for_disk`] identifies these messages, and [`Ready`] has a separate list for them. Time may jump: every deadline is counted from the time at which it is set, so a long stall causes one timeout, not several.
 //!
 //! Not implemented: sessions and exactly-once writes, which belong to the state machine (§8), and
 //! leader leases (thesis §6.4.1).
@@ -123,44 +119,46 @@ use crate::types::{Entry, HardState, Index, NodeId, SnapshotMeta, Term};
 pub struct Raft {
     config: Config,
     prng: Prng,
-    /// The latest time passed to any call. It never goes back.
+    /// The latest time passed to any call, in ms. It never decreases.
     now_ms: u64,
     /// The current term and vote. The term never falls, and the vote is set at most once a term.
     hard_state: HardState,
-    /// The term and vote in the latest Ready that had them.
+    /// The term and vote that were last returned in a Ready to be written to disk.
     handed_hard_state: HardState,
     role: Role,
     /// The leader of the current term, if known.
     leader: Option<NodeId>,
     /// The time of the last message from the leader.
     leader_contact_ms: u64,
-    /// The term of that message.
+    /// The term of the last message from a leader; `None` if there has been none since the start.
     leader_contact_term: Option<Term>,
-    /// The leader's process is dead, so pre-votes are repeated quickly until this time.
+    /// Until this time, pre-votes are retried after about two round trips instead of an election timeout. It is set when a refused connection shows that the leader's process is dead.
     hurry_until_ms: u64,
-    /// The time of the vote for another server, until that election is decided.
+    /// The time at which this server voted for another server. It is cleared by contact with a leader and by a new term. For a while after voting, this server grants no pre-vote, so that the election can finish.
     voted_at_ms: Option<u64>,
-    /// The term at the start of this server.
+    /// The term that this server recovered from its disk when it started.
     first_term: Term,
     /// The time at which a server that is not the leader starts a new pre-vote.
     election_deadline_ms: u64,
     /// Before this time, the server starts no pre-vote and grants no vote.
     abstains_until_ms: u64,
-    /// This learner has refused a pre-vote for its newer log, and campaigns at its next election deadline.
+    /// True if this server is a learner and has rejected a pre-vote because its own log has a newer term. The candidate may be unable to win without that vote, so this learner campaigns at its next election deadline.
     blocks_election: bool,
     rivals: Rivals,
+    /// The health and priority of each voter, which decide the preferred leader.
     ranks: BTreeMap<NodeId, Rank>,
     log: Log,
     durability: Durability,
     /// The snapshot being received.
     incoming: Option<Incoming>,
+    /// The last received snapshot that the driver rejected, until its transfer is retried.
     rejected: Option<snapshot::Rejected>,
     apply_limit: ApplyLimit,
     /// Reads that this server forwards to the leader.
     forwarded: ForwardedReads,
-    /// The number of the last Ready taken.
+    /// The number of the last Ready that was returned to the driver.
     taken: ReadyNumber,
-    /// The outputs collected since then.
+    /// The outputs collected for the next Ready.
     outbox: Ready,
 }
 
@@ -176,14 +174,13 @@ enum Role {
 /// The state that only a leader has.
 #[derive(Clone, Debug)]
 struct Leader {
-    /// All other members, and removed members until their removal is committed.
+    /// The replication progress of all other members. A removed member stays until its removal is committed.
     progress: BTreeMap<NodeId, Progress>,
-    /// The index of the empty entry that begins the term. Entries before it do not commit by
-    /// counting (§5.4.2). Until it commits, the leader may not know the latest commit index.
+    /// The index of the no-op entry that begins this leader's term. Earlier entries are not committed by counting replicas (§5.4.2). Until this entry commits, the leader's commit index may be lower than that of the previous leader.
     term_start: Index,
-    /// The entries up to this index are committed, and durable on this server.
+    /// The entries up to this index are both committed and durable on this server.
     settled: Index,
-    /// The bytes of the entries after those. It limits proposals.
+    /// The total size of the entries that are uncommitted or not yet durable on this server. Proposals are rejected when it would exceed [`MAX_UNSETTLED_BYTES`].
     unsettled_bytes: usize,
     /// The time of the next heartbeat. Read rounds do not postpone it, because the leader's
     /// periodic checks must also run under constant reads.
@@ -191,7 +188,7 @@ struct Leader {
     commits: RecentCommits,
     reads: ReadRounds,
     transfer: Option<Transfer>,
-    /// The targets of recent transfers that have timed out, and the time of that.
+    /// The targets of recent leadership transfers that failed, each with the time of the failure. The next transfer prefers another target.
     failed_transfers: BTreeMap<NodeId, u64>,
     stall: Stall,
 }
@@ -206,6 +203,7 @@ impl Raft {
         config.check();
         let log = Log::recover(recovered.snapshot, recovered.stored, recovered.entries);
         let mut prng = Prng::new(config.seed);
+
         let mut raft = Raft {
             now_ms,
             hard_state: recovered.hard_state,
@@ -233,8 +231,11 @@ impl Raft {
             config,
             prng,
         };
-        // A crash may leave entries of a term on disk without the term itself.
+
+        // A crash may have left entries of a new term on disk before the hard state with that term was written.
         raft.enter_term(raft.log.last().term);
+
+        // A sole voter keeps its expired deadline, so it elects itself at the first tick.
         if !raft.is_sole_voter() {
             raft.reset_election_deadline();
         }
@@ -274,8 +275,7 @@ impl Raft {
     /// Handles a message. It may be old, repeated, out of order, or from a non-member.
     ///
     /// # Errors
-    /// When no correct member can have sent the message. It then has no effect, except that a term
-    /// too far ahead raises this server's term up to the limit, so that distant terms can converge.
+    /// When no correct member can have sent the message. The message then has no effect, with one exception: a term that is too far ahead raises this server's term by the maximum step, so that servers with distant terms eventually converge.
     pub fn step(
         &mut self,
         from: NodeId,
@@ -283,22 +283,26 @@ impl Raft {
         now_ms: u64,
     ) -> Result<(), ImpossibleMessage> {
         self.advance_clock(now_ms);
+
         if let Err(error) = self.check(from, &message) {
             if let ImpossibleMessage::Term { .. } = error {
                 self.admit(from, &message);
             }
             return Err(error);
         }
+
         if from == self.config.id || !self.admit(from, &message) {
             return Ok(());
         }
-        // The sender of a pre-vote request has lost contact with this leader.
+
+        // Record the contact for check-quorum. A pre-vote request does not count, because it shows that its sender no longer receives this leader's messages.
         if let Role::Leader(leader) = &mut self.role
             && !message.is_hypothetical()
             && let Some(progress) = leader.progress.get_mut(&from)
         {
             progress.contacted(self.now_ms);
         }
+
         match message {
             Message::PreVote { term, last } => self.on_pre_vote(from, term, last),
             Message::PreVoteReply { term, granted } => self.on_pre_vote_reply(from, term, granted),
@@ -324,15 +328,14 @@ impl Raft {
         Ok(())
     }
 
-    /// Returns the collected outputs, or `None` if there are none. Appends and read rounds are
-    /// created here, so inputs between two calls share messages.
+    /// Returns the collected outputs, or `None` if there are none. Appends and read rounds are only created here, so all proposals and reads since the previous call are batched into the same messages.
     #[must_use]
     pub fn ready(&mut self) -> Option<Ready> {
         self.start_read_round();
         self.forward_reads();
         self.replicate();
 
-        // The driver has chosen the limit without knowing the entries of this Ready, so those come later.
+        // Collect the committed entries before the new entries are marked as submitted. The driver chose the apply limit before it saw the new entries, so they may only be applied in a later Ready.
         self.emit_committed();
         self.outbox.entries = self.log.take_unhanded();
         if self.hard_state != self.handed_hard_state {
@@ -355,7 +358,7 @@ impl Raft {
 
     fn emit_committed(&mut self) {
         if self.is_installing() {
-            // These entries would change the state that the snapshot is about to replace.
+            // Applying entries now would change the state that the snapshot is about to replace.
             return;
         }
 
@@ -367,7 +370,7 @@ impl Raft {
         }
     }
 
-    /// Chooses the committed entries that further Readys return. The first limit is [`ApplyLimit::Durable`].
+    /// Sets which committed entries later Readys may return. The initial limit is [`ApplyLimit::Durable`].
     pub fn set_apply_limit(&mut self, limit: ApplyLimit) {
         self.apply_limit = limit;
     }
@@ -375,7 +378,7 @@ impl Raft {
     /// Records that every Ready up to `number` is durable.
     ///
     /// # Panics
-    /// When Ready `number` was not taken.
+    /// When no Ready with that `number` has been returned yet.
     pub fn persisted(&mut self, number: ReadyNumber, now_ms: u64) {
         self.advance_clock(now_ms);
         assert!(number <= self.taken, "Ready {} was never taken", number.0);
@@ -391,8 +394,7 @@ impl Raft {
         }
     }
 
-    /// Records a durable snapshot at `meta.index` and drops the log before `first_retained`. Slow
-    /// followers can use entries kept before the snapshot instead of a transfer.
+    /// Records a durable snapshot at `meta.index` and drops the log before `first_retained`. Retaining some entries before the snapshot lets a slow follower catch up without a snapshot transfer.
     ///
     /// # Panics
     /// When the snapshot exceeds the applied or the durable entries, or entries after it would be dropped.
@@ -416,17 +418,17 @@ impl Raft {
         }
     }
 
-    /// Drops applied, durable entries from the memory while the log there has more than `max_bytes`.
+    /// Evicts applied, durable entries from memory while the entries in memory exceed `max_bytes`. They can still be read back from the disk.
     pub fn evict(&mut self, max_bytes: usize) {
         self.log.evict(self.durability.index(), max_bytes);
     }
 
-    /// Answers a [`LogRead`] with consecutive entries from the disk, or with none if they are gone or
-    /// damaged. A follower then gets a snapshot.
+    /// Completes a [`LogRead`] with consecutive entries from the disk, or with none if they were deleted or are corrupt. In that case the follower that needs them is sent a snapshot, if one covers them.
     pub fn entries_read(&mut self, read: LogRead, mut entries: Vec<Entry>, now_ms: u64) {
         self.advance_clock(now_ms);
-        // The log may have changed meanwhile. An entry with the same index and term is the same (§5.3).
+        // The log may have been truncated or compacted during the read. Keep the entries whose index and term are still in the log: those are unchanged (§5.3).
         entries.truncate(entries.iter().take_while(|it| self.log.holds((*it).into())).count());
+
         if read.to == self.config.id {
             self.log.end_read(entries);
         } else if let Role::Leader(leader) = &mut self.role
@@ -437,14 +439,15 @@ impl Raft {
         }
     }
 
-    /// Returns whether an entry is not available although it is committed, as far as Raft
-    /// knows or up to `committed`. A snapshot that is being installed has them all.
+    /// Returns whether a committed entry is not yet available to be applied on this server.
+    ///
+    /// `committed` is a commit index that the caller has learned elsewhere; Raft's own commit index counts too. Returns false while a snapshot is being installed, which will supply the entries.
     #[must_use]
     pub fn lacks(&self, committed: Index) -> bool {
         !self.is_installing() && committed.max(self.log.commit()) > self.available_index()
     }
 
-    /// Returns the last committed entry that was returned to be applied, or is durable and thus will be.
+    /// Returns the highest index that this server can apply without waiting for the network or a disk write: the last entry that is committed and durable, or was already returned to be applied.
     #[must_use]
     pub fn available_index(&self) -> Index {
         self.log.commit().min(self.durability.index()).max(self.log.emitted())
@@ -456,7 +459,7 @@ impl Raft {
         self.durability.index()
     }
 
-    /// Returns whether a majority has stored entries that this server's disk has not.
+    /// Returns whether some committed entries are not yet durable on this server.
     #[must_use]
     pub fn is_disk_behind(&self) -> bool {
         self.durability.index() < self.log.commit()
@@ -468,7 +471,7 @@ impl Raft {
         self.log.memory_bytes()
     }
 
-    /// Returns the first entry that any responsive follower needs, or `None` if there is none.
+    /// Returns the lowest index that a responsive follower still needs, so that compaction can retain it. Returns `None` if this server is not the leader or no follower is responsive.
     #[must_use]
     pub fn first_needed(&self) -> Option<Index> {
         let Role::Leader(leader) = &self.role else { return None };

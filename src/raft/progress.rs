@@ -10,13 +10,9 @@
 //!       +--------------------------------------+
 //! ```
 //!
-//! `Probe` sends one append at a time, until the leader knows where the logs match. `Replicate`
-//! sends appends before earlier ones are acknowledged, within a window. It has entries that are only on
-//! disk read first.
+//! `Probe` sends one append at a time, until the leader has found where the logs match. `Replicate` pipelines appends: it sends more before earlier ones are acknowledged, within a window. Entries that are no longer in memory are first read from the disk.
 //!
-//! A `Commit` names only entries that the follower has acknowledged, because a restarted follower infers
-//! from it that its disk has lost entries. An append makes no such claim. So a follower whose clients
-//! would wait for its own disk learns the commit index from an empty append.
+//! The follower learns the commit index from appends, or from a *commit notification* if no append is due. A `Commit` message covers only entries that the follower has acknowledged, because a follower that gets a commit index beyond its log concludes that its disk has lost entries. An append's commit index has no such meaning. So if a follower's disk is slow, the leader sends the commit index early in an empty append, and the follower's clients need not wait for that disk.
 
 use std::collections::VecDeque;
 
@@ -34,29 +30,30 @@ pub(super) struct Progress {
     /// The follower's log is durable and matches the leader's up to this index. It never falls
     /// within a term.
     match_index: Index,
-    /// The next entry to send. It is always greater than `match_index`.
+    /// The next entry to send. In `Probe` and `Replicate`, it is always greater than `match_index`.
     next_index: Index,
     /// The commit index last sent to the follower in `Replicate`.
     sent_commit: Index,
     /// The time at which `sent_commit` last rose.
     sent_commit_ms: u64,
-    /// The follower has no watchers, so entries and commit notices may wait.
+    /// True if the follower has reported that it has no watchers. The leader may then delay entries and commit notifications briefly, to send fewer and larger messages.
     pub(super) allows_delay: bool,
-    /// The last entry whose commit a client of the follower waits for.
+    /// The highest index whose commit a client of the follower is waiting for. Nothing is delayed until the follower has been sent that commit index.
     pub(super) awaited: Index,
-    /// The time until which the follower counts as one whose clients read. They need each entry.
+    /// Until this time, entries for the follower are not deferred. It has recently served linearizable reads, and each such read must wait for all committed entries.
     pub(super) reads_until_ms: u64,
-    /// The time since which entries wait, because the quorum does not need this follower.
+    /// The time since which new entries for this follower have been deferred, because the quorum does not need it. `None` if no entries are deferred.
     held_ms: Option<u64>,
     pub(super) latency: Latency,
-    /// The time that the last acknowledged append took.
+    /// The time from sending to acknowledgement of the last acknowledged append.
     took_ms: u64,
-    /// The time for which bytes have been in flight since any were known to arrive. It outlasts a link.
+    /// The time for which data has been in flight to the follower without evidence that any arrived. A reconnect does not reset it. A leader steps down if this grows too long for a majority.
     pub(super) undelivered_ms: u64,
     /// The time at which a link to or from the follower last broke or was replaced.
     pub(super) linked_ms: u64,
+    /// Entries that were read back from the disk for this follower, and are not sent yet.
     fetched: Fetched,
-    /// The latest heartbeat that the follower answered.
+    /// The latest heartbeat round that the follower has answered.
     round: u64,
     /// The time of the follower's last message in this term.
     contact_ms: u64,
@@ -73,13 +70,13 @@ enum State {
     Snapshot(Box<Chunks>),
 }
 
-/// Appends in flight, oldest first.
+/// The unacknowledged appends to one follower, oldest first (`Inflights` in etcd/raft).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct Pipeline {
     flights: VecDeque<Flight>,
-    /// The sum of the sizes.
+    /// The total size of the entries in flight.
     bytes: usize,
-    /// The time at which the oldest was sent or the last acknowledgement was received.
+    /// The time of the last acknowledgement, of the first append into an empty pipeline, or of the last check for lost appends. If it is a heartbeat interval old, the leader checks whether an append was lost.
     progress_ms: u64,
 }
 
@@ -91,19 +88,19 @@ struct Flight {
     sent_ms: u64,
 }
 
-/// The longest time for which entries or a commit notice wait, if no client of the follower does.
+/// The longest time for which the leader delays entries or a commit notification for a follower that has no waiting client.
 const PATIENCE_MS: u64 = 10;
 
-/// An output for one follower.
+/// The next step in replicating to one follower: a message to send, or a disk read to request.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Outgoing {
-    /// An append.
+    /// Send an append with these entries, which follow `prev`.
     Entries { prev: Position, entries: Vec<Entry> },
-    /// A new commit index.
+    /// Send this commit index.
     Commit(Index),
-    /// A request to read entries from this index on.
+    /// Read entries from the disk, starting at this index.
     Read(Index),
-    /// A request to read a snapshot chunk and then send it.
+    /// Read a snapshot chunk from the disk, and then send it.
     Snapshot { meta: Box<SnapshotMeta>, offset: u64, max_bytes: usize },
 }
 
@@ -145,13 +142,13 @@ impl Progress {
         self.match_index
     }
 
-    /// Returns the last entry that was sent, if the follower will acknowledge it in a moment.
+    /// Returns the match index that the follower is expected to reach soon: the last entry sent to it. Returns `None` if the follower is slow, overdue or not in `Replicate`.
     pub(super) fn expected_index(&self, now_ms: u64) -> Option<Index> {
         let State::Replicate(pipeline) = &self.state else { return None };
         self.latency.is_prompt(pipeline.oldest_ms(), now_ms).then_some(self.next_index.prev())
     }
 
-    /// Makes new entries wait for a larger append, if they may. Returns whether they do.
+    /// Defers the follower's new entries so that they go out in one larger append, if no client of the follower needs them. Returns true if they are deferred and the maximum delay has not passed.
     pub(super) fn hold(&mut self, log: &Log, now_ms: u64) -> bool {
         let may_wait = self.may_wait()
             && now_ms >= self.reads_until_ms
@@ -162,7 +159,7 @@ impl Progress {
         self.held_ms.is_some_and(|since_ms| now_ms < since_ms + PATIENCE_MS)
     }
 
-    /// Returns whether appends or a snapshot chunk were sent on the present link, and are unanswered.
+    /// Returns whether unacknowledged appends or snapshot chunks are in flight on the current connection.
     pub(super) fn is_sending(&self) -> bool {
         match &self.state {
             State::Probe { .. } => false,
@@ -171,21 +168,20 @@ impl Progress {
         }
     }
 
-    /// Returns whether an append is unacknowledged for much longer than the last one was. A write may queue behind
-    /// another, and then takes twice as long.
+    /// Returns whether the oldest append has been unacknowledged for much longer than the previous append took. The limit allows twice that time, because a write may queue behind another on the follower's disk.
     pub(super) fn is_overdue(&self, timing: &Timing, now_ms: u64) -> bool {
         let State::Replicate(pipeline) = &self.state else { return false };
         let limit_ms = 2 * self.took_ms + timing.reply_ms();
         pipeline.oldest_ms().is_some_and(|sent_ms| now_ms >= sent_ms + limit_ms)
     }
 
-    /// Returns whether the follower is not catching up: all committed entries are sent, or await its turn.
+    /// Returns whether the follower keeps up with the log: it is in `Replicate`, and all committed entries were sent to it or are only being deferred for batching.
     pub(super) fn is_current(&self, log: &Log) -> bool {
         matches!(self.state, State::Replicate(_))
             && (self.is_held() || log.commit() < self.next_index)
     }
 
-    /// Returns whether the follower needs data that only the leader's disk has.
+    /// Returns whether replication to the follower is blocked on the leader's disk, for old entries or for a snapshot.
     pub(super) fn needs_disk(&self, log: &Log) -> bool {
         match &self.state {
             State::Probe { .. } => false,
@@ -198,10 +194,11 @@ impl Progress {
         self.held_ms.is_some()
     }
 
-    /// Returns when the entries or the commit notice that wait are due.
+    /// Returns the time at which deferred entries or a delayed commit notification must be sent, if there are any.
     pub(super) fn deadline_ms(&self, log: &Log) -> Option<u64> {
         match self.held_ms {
             Some(since_ms) => Some(since_ms + PATIENCE_MS),
+            // The unsent entries wait for an acknowledgement or a disk read, not for a timer. Their append will carry the commit index.
             None if self.next_index <= log.last_index() => None,
             None => self.notice_ms(log).or_else(|| self.early_notice_ms(log)),
         }
@@ -211,8 +208,9 @@ impl Progress {
         self.contact_ms
     }
 
-    /// Returns the first entry that the follower needs, after any snapshot in transfer, unless it is silent.
-    /// One that catches up is busy, and has much to lose, so it may be silent for longer.
+    /// Returns the first log entry that the follower still needs, after any snapshot that it is receiving. Returns `None` if the follower has not responded recently.
+    ///
+    /// A follower that is catching up gets a longer timeout. It is busy, and compacting its entries would waste the transfer so far.
     pub(super) fn first_needed(&self, log: &Log, timing: &Timing, now_ms: u64) -> Option<Index> {
         let (last, catches_up) = match &self.state {
             State::Snapshot(transfer) => (transfer.meta.index, true),
@@ -240,12 +238,12 @@ impl Progress {
         self.contact_ms = now_ms;
     }
 
-    /// Records the answer to heartbeat `round`. An older one changes nothing.
+    /// Records that the follower has answered a heartbeat round. A reply to an older round changes nothing.
     pub(super) fn confirmed(&mut self, round: u64) {
         self.round = self.round.max(round);
     }
 
-    /// Returns the next output that may be sent now. Callers repeat the call until it is `None`.
+    /// Returns the next message to send or disk read to request, and updates the progress as if it were done. The caller repeats the call until it returns `None`.
     pub(super) fn next(&mut self, log: &Log, config: &Config, now_ms: u64) -> Option<Outgoing> {
         self.held_ms = None;
         match &mut self.state {
@@ -254,10 +252,12 @@ impl Progress {
                 Some(self.send_probe(log, Some(config.max_append_bytes), now_ms))
             }
             State::Replicate(pipeline) => {
+                debug_assert!(self.next_index > self.match_index, "acknowledged entries are not sent again");
                 if self.next_index > log.last_index() {
                     return self.next_notice(log, now_ms);
                 }
                 let Some(prev) = log.position(self.next_index.prev()) else {
+                    // The entries that the follower needs were compacted.
                     return Some(self.start_snapshot(log));
                 };
 
@@ -279,8 +279,7 @@ impl Progress {
         }
     }
 
-    /// Takes the entries that were read from `first` on. Without any, starts a snapshot transfer if
-    /// that helps, or else tries again later.
+    /// Buffers the entries that were read from the disk for this follower, starting at `first`. If the read returned none, starts a snapshot transfer if the snapshot covers `first`, and otherwise goes back to `Probe` to retry later.
     pub(super) fn entries_read(
         &mut self,
         first: Index,
@@ -300,11 +299,12 @@ impl Progress {
         None
     }
 
+    /// Returns whether messages to the follower may be delayed: it has no watchers, and none of its clients waits for a commit index that was not sent yet.
     fn may_wait(&self) -> bool {
         self.allows_delay && self.awaited <= self.sent_commit
     }
 
-    /// Returns the commit notice that is due, for a follower to which all entries were sent.
+    /// Returns the commit notification that is due now, if any. Only called when all entries have been sent to the follower.
     fn next_notice(&mut self, log: &Log, now_ms: u64) -> Option<Outgoing> {
         let is_due = |due_ms: u64| due_ms <= now_ms;
         if self.early_notice_ms(log).is_some_and(is_due) {
@@ -318,14 +318,16 @@ impl Progress {
         }
     }
 
-    /// Returns when the follower must learn of the commit of entries that it has acknowledged.
+    /// Returns the time at which to notify the follower that entries which it has acknowledged are committed; 0 means at once. Returns `None` if there are no such entries.
     fn notice_ms(&self, log: &Log) -> Option<u64> {
         let is_needed = matches!(self.state, State::Replicate(_))
             && log.commit().min(self.match_index) > self.sent_commit;
         is_needed.then_some(if self.may_wait() { self.sent_commit_ms + PATIENCE_MS } else { 0 })
     }
 
-    /// Returns the same for entries that it has not. That notice costs a reply, so a prompt follower gets none.
+    /// Returns the time at which to notify the follower that entries are committed although it has not acknowledged them yet.
+    ///
+    /// This notification is an empty append, which costs a reply. So it is only due once the follower's acknowledgement is later than expected.
     fn early_notice_ms(&self, log: &Log) -> Option<u64> {
         let State::Replicate(pipeline) = &self.state else { return None };
         if self.may_wait() || log.commit() <= self.sent_commit.max(self.match_index) {
@@ -334,8 +336,7 @@ impl Progress {
         Some(self.latency.expected_until_ms(pipeline.oldest_ms()?))
     }
 
-    /// Returns an append without entries that follows all entries sent. Its answer shows whether an
-    /// append was lost, and it carries the commit index. Returns `None` outside of `Replicate`.
+    /// Returns an empty append that follows all entries sent so far. It carries the commit index, and the follower rejects it if an earlier append was lost. Returns `None` outside of `Replicate`.
     pub(super) fn ask_pipeline(&self, log: &Log) -> Option<Outgoing> {
         let State::Replicate(_) = self.state else { return None };
         let prev = log.position(self.next_index.prev())?;
@@ -348,6 +349,7 @@ impl Progress {
             self.match_index = index;
             self.undelivered_ms = 0;
         }
+
         match &mut self.state {
             State::Probe { .. } => self.replicate(),
             State::Replicate(pipeline) => {
@@ -376,7 +378,8 @@ impl Progress {
         if is_stale {
             return;
         }
-        // If the hint is before the leader's first entry, `next` starts a snapshot transfer.
+
+        // If the hint is before the leader's first entry, the next probe will find its entry compacted and start a snapshot transfer.
         let agreed = if hint.index < log.first_index().prev() {
             hint.index
         } else {
@@ -385,19 +388,20 @@ impl Progress {
         self.probe(agreed.next().min(prev_index), None);
     }
 
-    /// Handles a heartbeat reply. Retries a probe, append or chunk whose answer is overdue.
+    /// Handles a heartbeat reply, which shows that the follower is reachable. Retries a probe, append or snapshot chunk whose response is overdue.
     pub(super) fn on_heartbeat_reply(
         &mut self,
         heartbeat: u64,
         log: &Log,
         config: &Config,
+
         now_ms: u64,
     ) -> Option<Outgoing> {
         let is_over = |since_ms: u64, limit_ms| now_ms >= since_ms.saturating_add(limit_ms);
         match &mut self.state {
             State::Probe { sent_ms } => {
                 sent_ms.take_if(|sent_ms| is_over(*sent_ms, config.timing.heartbeat_ms()))?;
-                // The first probe may still be on a thin link, or wait for a slow or full disk.
+                // Retry without entries: the first probe may not be lost, but still be crossing a slow link or waiting for a slow or full disk.
                 Some(self.send_probe(log, None, now_ms))
             }
             State::Replicate(pipeline) => {
@@ -420,7 +424,7 @@ impl Progress {
     pub(super) fn lost(&mut self, log: &Log, now_ms: u64) {
         self.allows_delay = false;
         match &mut self.state {
-            // A new leader knows no match yet. Going back must not start a needless snapshot.
+            // The match index is before the leader's log, as it is when a new leader has no acknowledgement yet. Probing from there would start a needless snapshot transfer, so retry the current probe.
             State::Probe { sent_ms } if log.position(self.match_index).is_none() => {
                 *sent_ms = Some(now_ms);
             }
@@ -431,13 +435,13 @@ impl Progress {
         }
     }
 
-    /// Returns the transfer, if it waits for the read of this chunk.
+    /// Returns the snapshot transfer to this follower, if that transfer is waiting for the chunk at `offset` of this snapshot.
     pub(super) fn awaiting(&mut self, meta: &SnapshotMeta, offset: u64) -> Option<&mut Chunks> {
         let State::Snapshot(transfer) = &mut self.state else { return None };
         transfer.awaits(meta, offset).then_some(transfer)
     }
 
-    /// Handles a deleted snapshot file: sends the newest snapshot if it is another, else probes.
+    /// Handles the deletion of the snapshot file that was being sent. Starts to send a newer snapshot if there is one, and otherwise goes back to `Probe`.
     pub(super) fn chunk_gone(
         &mut self,
         meta: &SnapshotMeta,
@@ -466,14 +470,14 @@ impl Progress {
         transfer.next()
     }
 
+    /// Enters `Probe` at `next_index`. With `sent_ms`, acts as if a probe had been sent at that time, so the next probe waits for a later heartbeat reply.
     fn probe(&mut self, next_index: Index, sent_ms: Option<u64>) {
         self.next_index = next_index.max(self.match_index.next());
         self.sent_commit = Index(0);
         self.state = State::Probe { sent_ms };
     }
 
-    /// Returns a probe with at least one entry and up to `max_bytes` of them, or without entries if that
-    /// is `None` or they are on disk. Starts a snapshot transfer if the next entry was compacted.
+    /// Returns a probe, and records it as sent. The probe has at least one entry and up to `max_bytes` of entries. It is empty if `max_bytes` is `None` or the entries are only on disk. Starts a snapshot transfer instead if the next entry was compacted.
     fn send_probe(&mut self, log: &Log, max_bytes: Option<usize>, now_ms: u64) -> Outgoing {
         let Some(prev) = log.position(self.next_index.prev()) else {
             return self.start_snapshot(log);
@@ -505,7 +509,7 @@ impl Progress {
 }
 
 impl Pipeline {
-    /// Returns those of `entries` that fit into the next append, or `None` if the first one must wait.
+    /// Returns the prefix of `entries` that fits into the next append. Returns `None` if there are no entries or the in-flight window is full.
     fn fitting<'a>(
         &self,
         entries: impl Iterator<Item = &'a Entry>,
@@ -520,6 +524,11 @@ impl Pipeline {
     }
 
     fn depart(&mut self, last: Index, bytes: usize, now_ms: u64) {
+        debug_assert!(
+            self.flights.back().is_none_or(|newest| newest.last < last),
+            "appends are sent in log order"
+        );
+
         if self.flights.is_empty() {
             self.progress_ms = now_ms;
         }
@@ -532,7 +541,7 @@ impl Pipeline {
         self.flights.front().map(|oldest| oldest.sent_ms)
     }
 
-    /// Removes the appends up to `index`. Returns the time that the oldest of them took.
+    /// Removes the appends that an acknowledgement of `index` covers. Returns the latency of the oldest of them, or `None` if there is none.
     fn arrive(&mut self, index: Index, now_ms: u64) -> Option<u64> {
         let mut took_ms = None;
         while let Some(flight) = self.flights.pop_front_if(|flight| flight.last <= index) {
@@ -540,6 +549,7 @@ impl Pipeline {
             self.progress_ms = now_ms;
             took_ms.get_or_insert(now_ms - flight.sent_ms);
         }
+        debug_assert!(!self.flights.is_empty() || self.bytes == 0, "an empty pipeline has no bytes");
         took_ms
     }
 }

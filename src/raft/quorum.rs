@@ -1,4 +1,4 @@
-//! Majorities, simple and joint (§5.2, §6).
+//! Computes what a majority of the voters has reached, in simple and joint configurations (§5.2, §6).
 //!
 //! [`agreed`] returns the greatest value that a majority has reached. For match indexes this is the
 //! commit index, for answered heartbeats the latest confirmed read round, and for contact times the
@@ -11,7 +11,7 @@ use smallvec::SmallVec;
 
 use crate::types::{Configuration, NodeId};
 
-/// The state of an election, or the vote of one voter. The order is used to find the majority.
+/// The result of an election, or the vote of one voter. The variants are ordered so that the greatest value that a majority has reached is the result of the election.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Outcome {
     /// A majority is no longer possible in one of the voter sets.
@@ -34,7 +34,7 @@ pub(super) fn agreed<T: Ord + Copy>(
     )
 }
 
-/// Returns the state of an election with these granted and refused votes. Non-voters do not count.
+/// Returns the result of an election with these granted and rejected votes. Votes of non-voters do not count.
 pub(super) fn outcome(
     configuration: &Configuration,
     granted: &BTreeSet<NodeId>,
@@ -58,7 +58,7 @@ fn agreed_by<T: Ord + Copy>(
 ) -> Option<T> {
     let mut values: SmallVec<T, 8> = voters.iter().map(|&voter| value_of(voter)).collect();
     values.sort_unstable_by(|a, b| b.cmp(a));
-    // In descending order, n / 2 + 1 voters have reached the value at n / 2: a majority.
+    // In descending order, the first n / 2 + 1 voters are a majority, and all have at least the value at index n / 2.
     values.get(values.len() / 2).copied()
 }
 

@@ -1,11 +1,8 @@
-//! Ranks the voters as leaders, for every transfer and for ties in elections. No promise of safety depends on it.
+//! Ranks the voters by their suitability as leader. The ranking chooses the target of a leadership transfer and breaks ties in elections. Safety does not depend on it.
 //!
-//! A transfer goes to a voter that is neither stopping nor full, and has caught up. If it fails, the next
-//! one prefers another voter. Among the rest, a fast disk wins, then the higher `leader-priority`, and then
-//! the shorter `election-timeout`.
+//! A transfer prefers a voter that is not stopping, has disk space, and has caught up. After a failed transfer, the next one prefers another voter. Among the remaining voters, a fast disk wins, then the higher `leader-priority`, and then the shorter `election-timeout`.
 //!
-//! After a crash, only those two settings count, and only among equal logs. A preferred voter that campaigns
-//! gets two more heartbeats to win (`election`). No election waits for a preferred voter that is down.
+//! In an election after a leader's crash, only those two settings count, and only between candidates with equal logs. A preferred voter that campaigns gets two more heartbeat intervals to win (see `election`). No election waits for a preferred voter that is down.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::BTreeMap;
@@ -14,22 +11,22 @@ use super::progress::Progress;
 use super::{Raft, Role};
 use crate::types::NodeId;
 
-/// A successor counts as caught up only if it has answered within this many heartbeats.
+/// A voter counts as caught up for a leadership transfer only if it has responded within this many heartbeat intervals.
 const RECENT_HEARTBEATS: u64 = 3;
 
 /// The health and the settings by which a voter is chosen as leader.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Rank {
-    /// Its ability to lead.
+    /// The voter's current ability to lead.
     pub fitness: Fitness,
-    /// Its priority. A higher one is preferred.
+    /// The voter's `leader-priority` setting. A higher priority is preferred.
     pub priority: u64,
-    /// Its configured election timeout. A shorter one is preferred. With `None`, it breaks ties by id alone.
+    /// The voter's configured election timeout. A shorter one is preferred. If it is `None`, ties in elections with this voter are broken by node id alone.
     pub election_ms: Option<u64>,
 }
 
 impl Rank {
-    /// Returns its settings in their order of importance. The greater value is preferred.
+    /// Returns a sort key of the priority and then the election timeout. The voter with the greater key is preferred.
     fn preference(self) -> (u64, Option<Reverse<u64>>) {
         (self.priority, self.election_ms.map(Reverse))
     }
@@ -38,15 +35,15 @@ impl Rank {
 /// The ability of a voter to lead, worst first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fitness {
-    /// It is about to be removed.
+    /// The voter is about to be removed from the cluster.
     Leaving,
-    /// It shuts down.
+    /// The voter is shutting down.
     Stopping,
-    /// Its disk is full, or its link is down.
+    /// The voter's disk is full, or the link to it is down.
     Poor,
-    /// Its disk is slow.
+    /// The voter's disk is slow.
     Slow,
-    /// Nothing speaks against it.
+    /// The voter has no known problem.
     #[default]
     Fit,
 }
@@ -63,11 +60,9 @@ impl Raft {
         self.ranks.get(&id).copied().unwrap_or_default()
     }
 
-    /// Returns the best of the other voters that are in contact and eligible.
+    /// Returns the best target for a leadership transfer, among the other voters that are in contact and satisfy `is_eligible`.
     ///
-    /// Writes wait until the successor has the whole log. So it must first be able to lead, and then have caught up: a
-    /// slow disk costs less than a long catch-up. Among equals, one that has not just failed a transfer wins. Its disk,
-    /// its priority and its election timeout count only after that.
+    /// The criteria are, in order: the voter is able to lead, if only with a slow disk; it has caught up; it has not recently failed a transfer; and then its disk speed, priority and election timeout. Catching up ranks above disk speed because writes are blocked until the target has the whole log.
     #[must_use]
     pub fn best_successor(&self, is_eligible: impl Fn(NodeId) -> bool) -> Option<NodeId> {
         let Role::Leader(leader) = &self.role else { return None };
@@ -94,8 +89,7 @@ impl Raft {
         best.map(|(peer, _)| *peer)
     }
 
-    /// Compares this server's settings with a rival's. `Greater` prefers this server. Both must come to the same
-    /// result, so their fitness does not count.
+    /// Compares this server's leader priority and election timeout with those of another candidate. `Greater` means that this server is preferred. Health is ignored, because both servers must reach the same result and their views of each other's health may differ.
     pub(super) fn preference_over(&self, rival: NodeId) -> Ordering {
         let [own, other] = [self.config.id, rival].map(|id| {
             let rank = self.rank_of(id);

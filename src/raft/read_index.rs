@@ -11,16 +11,11 @@
 //!                   each heartbeat)             later one
 //! ```
 //!
-//! Every heartbeat has a number: that of the latest round or a higher one. Numbers rise within a
-//! term and replies of other terms are dropped, so a reply never confirms a round that began after
-//! it was sent. A follower forwards its reads to the leader in batches. Its batch numbers begin at
-//! a random number in each incarnation, so a reply to an earlier incarnation confirms nothing.
+//! Every heartbeat has a round number: that of the latest read round or a higher one. Numbers rise within a term and replies of other terms are dropped, so a reply never confirms a round that began after it was sent. A follower forwards its reads to the leader in batches. Its batch numbers begin at a random value after each restart, so a late reply to an earlier process confirms nothing.
 //!
-//! Two rules save messages:
-//! - A round goes only to the majority that answered the last one first. If one of these fails, the
-//!   next periodic heartbeat, which goes to all, confirms the round.
-//! - A follower sends a batch after its reads began, so the batch proves what its answer to a round
-//!   would. If it and the leader are a majority, the leader replies without a round.
+//! Two optimizations save messages:
+//! - A round is sent only to the majority that answered the previous round first. If one of those followers fails, the next periodic heartbeat, which goes to all followers, confirms the round.
+//! - A follower sends its `ReadIndex` request after its reads began, so the request proves that it was still in the leader's term then, as a heartbeat reply would. If that follower and the leader are a majority, the leader responds without a round.
 
 use std::collections::VecDeque;
 
@@ -36,10 +31,10 @@ use super::spacing::Spacing;
 use super::{Raft, Role};
 use crate::types::{Index, NodeId};
 
-/// The number of unconfirmed rounds from which new reads wait a moment for further ones.
+/// The number of read rounds that may be in flight without pacing. Beyond it, new reads wait about a millisecond, so that more of them share a round.
 const ENOUGH_ROUNDS: usize = 2;
 
-/// The reason why a read was refused.
+/// The reason why a ReadIndex request was rejected.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum ReadError {
     /// No leader is known that could confirm the read.
@@ -53,11 +48,11 @@ pub enum ReadError {
 /// The leader's unconfirmed reads.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ReadRounds {
-    /// The number of the latest heartbeat. It rises with each round and heartbeat interval.
+    /// The round number of the latest heartbeat. It rises with each read round and each heartbeat interval.
     latest: u64,
-    /// The latest heartbeat that a majority has answered.
+    /// The highest round number that a majority has answered.
     confirmed: u64,
-    /// The followers whose answers confirmed it.
+    /// The followers whose replies confirmed the latest confirmed round. The next round is sent only to them.
     quickest: Vec<NodeId>,
     /// Rounds that are not confirmed by a majority yet, oldest first.
     in_flight: VecDeque<Round>,
@@ -76,7 +71,7 @@ struct Round {
     readers: Vec<Reader>,
 }
 
-/// The origin of a read.
+/// The source of a read: a request on the leader itself, or a batch that a follower has forwarded.
 #[derive(Clone, Copy, Debug)]
 enum Reader {
     Local { context: u64 },
@@ -90,7 +85,7 @@ pub(super) struct ForwardedReads {
     next_batch: u64,
     /// Batches without a reply from the leader, oldest first.
     sent: VecDeque<Batch>,
-    /// Reads for the next batch.
+    /// The contexts of the reads that will form the next batch.
     waiting: Vec<u64>,
     /// The number of reads in `sent` and `waiting`, at most [`MAX_PENDING_READS`].
     count: usize,
@@ -104,11 +99,10 @@ struct Batch {
 }
 
 impl Raft {
-    /// Requests the index that must be applied before a read may be served. A later
-    /// [`Ready`](super::Ready) returns it once, under `context`, which no other open call may have.
+    /// Requests the read index: the index that must be applied before a linearizable read may be served. A later [`Ready`](super::Ready) returns the result once, with the same `context`. The context must be unique among the pending requests.
     ///
     /// # Errors
-    /// When no leader is known or too many reads are pending, as [`ReadError`] says.
+    /// When no leader is known or too many reads are pending; see [`ReadError`].
     pub fn read_index(&mut self, context: u64, now_ms: u64) -> Result<(), ReadError> {
         self.advance_clock(now_ms);
         match &mut self.role {
@@ -118,12 +112,12 @@ impl Raft {
         }
     }
 
-    /// Starts a round for the waiting reads, unless it is too early for another or the leader
-    /// has not committed an entry of its own term.
+    /// Starts a heartbeat round for the waiting reads. Does nothing if pacing delays the round, or if the leader has not yet committed an entry of its own term.
     pub(super) fn start_read_round(&mut self) {
         let Some(index) = self.readable_commit() else { return };
         let Role::Leader(leader) = &mut self.role else { return };
         if leader.reads.start(index, self.now_ms) {
+            // Send the round only to the followers that answered first last time, if they still form a majority with the leader.
             let quickest = SmallVec::<NodeId, 8>::from(&leader.reads.quickest[..]);
             let is_enough = self.is_majority_with(&quickest);
             self.send_heartbeats(|peer| !is_enough || quickest.contains(&peer));
@@ -142,11 +136,16 @@ impl Raft {
             }
         });
         let confirmed = confirmed.unwrap_or(0).min(leader.reads.latest);
-        if std::mem::replace(&mut leader.reads.confirmed, confirmed) < confirmed {
+
+        // Remember which followers answered first, for the next round.
+        let has_advanced = leader.reads.confirmed < confirmed;
+        leader.reads.confirmed = confirmed;
+        if has_advanced {
             let answered = leader.progress.iter().filter(|(_, it)| it.round() >= confirmed);
             leader.reads.quickest.clear();
             leader.reads.quickest.extend(answered.map(|(peer, _)| peer));
         }
+
         for (reader, index) in leader.reads.finish(confirmed) {
             self.confirm_read(reader, index);
         }
@@ -156,13 +155,15 @@ impl Raft {
         if self.progress_of(from).is_none() {
             return;
         }
+
         let reader = Reader::Follower { id: from, batch };
+        // The request itself shows that its sender still follows this leader. If the two are a majority, no heartbeat round is needed.
         if let Some(index) = self.readable_commit()
             && self.is_majority_with(&[from])
         {
             self.confirm_read(reader, index);
         } else if let Role::Leader(leader) = &mut self.role {
-            // At the limit the leader sends no reply, and the follower's batch times out.
+            // If too many reads are pending, the leader drops the request, and the follower's batch times out.
             let _ = leader.reads.add(reader);
         }
     }
@@ -173,16 +174,18 @@ impl Raft {
                 self.outbox.read_states.push(ReadState { context, result: Ok(index) });
             }
             Reader::Follower { id, batch } => {
+                // The follower must apply `index` before it can serve the reads, and more reads are likely to follow. So stop delaying its commit notifications and entries.
                 self.await_commit(id, index);
                 let until_ms = self.now_ms + self.config.timing.heartbeat_ms();
-                self.progress_of(id).into_iter().for_each(|it| it.reads_until_ms = until_ms);
+                if let Some(progress) = self.progress_of(id) {
+                    progress.reads_until_ms = until_ms;
+                }
                 self.send(id, Message::ReadIndexReply { term: self.term(), batch, index });
             }
         }
     }
 
-    /// Returns the commit index of a leader that has committed an entry of its own term. Before that,
-    /// it may be behind what the previous leader committed and acknowledged.
+    /// Returns the commit index if this server is the leader and has committed an entry of its own term. Before that, its commit index may be behind writes that the previous leader acknowledged, and a read at that index would be stale.
     fn readable_commit(&self) -> Option<Index> {
         let Role::Leader(leader) = &self.role else { return None };
         let commit = self.log.commit();
@@ -232,12 +235,12 @@ impl ReadRounds {
         self.latest
     }
 
-    /// Returns the time after `now_ms` at which waiting reads get their round.
+    /// Returns the time after `now_ms` at which a round that pacing has delayed may start, or `u64::MAX` if there is none.
     pub(super) fn deadline_ms(&self, now_ms: u64) -> u64 {
         self.spacing.deadline_ms(now_ms)
     }
 
-    /// Sends the next round to all followers.
+    /// Clears the set of fastest followers, so that the next round is sent to all followers.
     pub(super) fn forget_quickest(&mut self) {
         self.quickest.clear();
     }
@@ -247,7 +250,7 @@ impl ReadRounds {
         self.latest += 1;
     }
 
-    /// Reports local reads as lost when the leader steps down. Followers detect it themselves.
+    /// Fails all pending local reads when the leader steps down. Forwarded reads are dropped: their followers detect the loss of the leader or time out.
     pub(super) fn lose(&mut self, lost: &mut Vec<ReadState>) {
         let in_flight = self.in_flight.drain(..).flat_map(|round| round.readers);
         for reader in in_flight.chain(self.waiting.drain(..)) {
@@ -308,7 +311,7 @@ impl ForwardedReads {
         self.sent.front().map(|oldest| oldest.sent_ms.saturating_add(timeout_ms))
     }
 
-    /// Reports all reads as lost when the leader is lost.
+    /// Fails all pending reads, when the leader changes or the link to it breaks.
     pub(super) fn lose(&mut self, lost: &mut Vec<ReadState>) {
         let sent = self.sent.drain(..).flat_map(|batch| batch.contexts);
         for context in sent.chain(self.waiting.drain(..)) {
@@ -338,12 +341,16 @@ impl ForwardedReads {
         Some(number)
     }
 
-    /// Removes a batch and returns its reads, or none if the number is unknown.
+    /// Removes the batch with this number, and returns the contexts of its reads. Returns none if the batch is unknown.
     fn answered(&mut self, number: u64) -> Vec<u64> {
         let place = self.sent.iter().position(|batch| batch.number == number);
         let contexts = place.and_then(|place| self.sent.remove(place)).map(|batch| batch.contexts);
         let contexts = contexts.unwrap_or_default();
         self.count -= contexts.len();
+        debug_assert!(
+            !self.sent.is_empty() || self.count == self.waiting.len(),
+            "without batches in flight, only the waiting reads are counted"
+        );
         contexts
     }
 }

@@ -1,12 +1,11 @@
-//! The output of the state machine: all its effects are returned as a [`Ready`].
+//! Defines [`Ready`], the output of the Raft state machine, as in etcd/raft.
 //!
-//! For each Ready the driver does the following. It may take more Readys before the disk is done:
+//! The driver (the calling code) handles each Ready in the steps below. It may take further Readys before the disk has finished.
 //!
 //! 1. sends `send_now` at once,
 //! 2. makes `hard_state`, `entries` and `snapshot_writes` durable, Ready by Ready in order,
 //! 3. then sends `send_after_persist` and calls [`Raft::persisted`](super::Raft::persisted),
-//! 4. applies `committed`, serves `read_states` once their index is applied, and answers each of
-//!    `log_reads` with [`Raft::entries_read`](super::Raft::entries_read), and each of `snapshot_reads` with [`Raft::snapshot_chunk`](super::Raft::snapshot_chunk).
+//! 4. applies `committed`, serves `read_states` once their index is applied, answers each of `log_reads` with [`Raft::entries_read`](super::Raft::entries_read), and answers each of `snapshot_reads` with [`Raft::snapshot_chunk`](super::Raft::snapshot_chunk).
 //!
 //! If [`must_sync`](Ready::must_sync) is false, the Ready has nothing to write. Its
 //! `send_after_persist` still waits for the Readys before it.
@@ -38,8 +37,7 @@ pub struct Ready {
     pub send_now: Vec<(NodeId, Message)>,
     /// Messages to send once this and every earlier Ready is durable.
     pub send_after_persist: Vec<(NodeId, Message)>,
-    /// Entries of all kinds to apply, within the [`ApplyLimit`]. They are contiguous over all Readys,
-    /// and each index occurs once. After an installed snapshot they continue after its index.
+    /// Committed entries of all kinds to apply, within the [`ApplyLimit`]. Each Ready continues where the previous one ended, so each index occurs once. After a snapshot is installed, the entries continue after its index.
     pub committed: Vec<Entry>,
     /// Reads that were confirmed or lost.
     pub read_states: Vec<ReadState>,
@@ -51,16 +49,16 @@ pub struct Ready {
     pub step_down: Option<StepDown>,
 }
 
-/// The committed entries that a [`Ready`] may return.
+/// Limits which committed entries a [`Ready`] may return to be applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ApplyLimit {
-    /// None, because the driver still applies earlier ones.
+    /// No entries, because the driver is still applying earlier ones.
     Nothing,
-    /// Those that are durable on this server.
+    /// Only entries that are durable on this server.
     Durable,
-    /// Also those that an earlier Ready has passed to the disk, up to a change of the members or of the format.
-    /// A crash can lose them here, so the driver must show no state after a restart until a read is confirmed,
-    /// and must finish no snapshot beyond [`Raft::durable_index`](super::Raft::durable_index).
+    /// Also entries that an earlier Ready has submitted to the disk but that are not durable yet, stopping before a configuration change or a format upgrade.
+    ///
+    /// A crash can lose this server's copy of such entries after clients have seen them. So after a restart the driver must serve no state until a ReadIndex is confirmed, and it must never finish a snapshot beyond [`Raft::durable_index`](super::Raft::durable_index).
     Committed,
 }
 
@@ -69,7 +67,7 @@ pub enum ApplyLimit {
 pub enum StepDown {
     /// No majority of the voters has answered within the election timeout.
     NoMajority,
-    /// The leader's disk has not confirmed a write that a majority stored long ago.
+    /// The leader's disk has stalled, while the disks of a majority still work.
     StalledDisk,
     /// A majority answers heartbeats, but has received no entries for several election timeouts.
     Undelivered,
@@ -91,9 +89,9 @@ pub struct SnapshotWrite {
 /// A request to read entries that are only on disk. The driver answers each request once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogRead {
-    /// The server that needs them: a follower, or this one.
+    /// The server that needs the entries: a follower, or this server itself, to apply them.
     pub to: NodeId,
-    /// The first entry. The driver chooses how many further ones it reads.
+    /// The index of the first entry to read. The driver chooses how many entries it reads.
     pub first: Index,
 }
 
@@ -106,7 +104,7 @@ pub struct SnapshotRead {
     pub meta: SnapshotMeta,
     /// The offset of the chunk in the file, in bytes.
     pub offset: u64,
-    /// The most bytes that the chunk may have.
+    /// The maximum size of the chunk. The driver may read fewer bytes.
     pub max_bytes: usize,
 }
 

@@ -4,10 +4,9 @@
 //! durable (thesis §10.2.1). Appends are created when a [`Ready`] is taken, so they combine all
 //! proposals, acknowledgements and commits since the previous one.
 //!
-//! An append costs a follower a wake-up and a disk write, whatever its size. So new entries go at once
-//! only to the followers whose clients need them, and to as many others as a majority needs. The quick
-//! ones take turns at that, and the rest gets them up to 10 ms later. Without a majority that stores entries
-//! within 3 ms, all get them at once: there the spare follower hides the stall of another disk.
+//! Each append costs a follower a wake-up and a disk write, whatever its size. So the leader sends new entries at once only to the followers whose clients need them, and to as many others as a majority requires. It rotates that duty among the fastest followers, and defers the entries for the rest by up to 10 ms, to send them in one larger append.
+//!
+//! If no majority stores entries within 3 ms, nothing is deferred. With disks that slow, sending to every follower lets a commit proceed when one disk stalls.
 
 use std::collections::BTreeMap;
 
@@ -22,10 +21,10 @@ use super::ready::{LogRead, Ready, SnapshotRead};
 use super::{Raft, Role};
 use crate::types::{Entry, EntryBuilder, EntryKind, Index, NodeId, Term};
 
-/// Followers take turns if their appends exceed 5/4 of those of the quickest by at most this time, in µs.
+/// The leader rotates immediate appends among its fastest followers. A follower takes part if its average append latency is at most 5/4 of the fastest follower's plus this margin, in µs.
 const TURN_SLACK_US: u64 = 300;
 
-/// The reason why a batch was not proposed. It is in no log and will never be applied.
+/// The reason why a proposal was rejected. It was not appended to the log and will never be applied.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum ProposeError {
     /// This server is not the leader.
@@ -50,7 +49,7 @@ impl Raft {
     /// returns that index with the current term. A later leader may replace it instead.
     ///
     /// # Errors
-    /// When this server cannot accept the batch, as [`ProposeError`] says.
+    /// When this server cannot accept the batch; see [`ProposeError`].
     ///
     /// # Panics
     /// When the batch is a configuration. Use
@@ -65,6 +64,7 @@ impl Raft {
         if leader.unsettled_bytes + batch.len_bytes() > MAX_UNSETTLED_BYTES {
             return Err(ProposeError::Full);
         }
+
         let entry = batch.seal(self.log.last_index().next(), self.term());
         assert!(
             entry.kind() != EntryKind::Configuration,
@@ -84,7 +84,7 @@ impl Raft {
         }
     }
 
-    /// Returns whether this server leads, and a follower is not catching up.
+    /// Returns whether this server is the leader and `peer` keeps up with the log, rather than catching up on committed entries.
     #[must_use]
     pub fn is_current(&self, peer: NodeId) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
@@ -100,16 +100,18 @@ impl Raft {
         self.log.append(entry);
     }
 
-    /// Sends each follower everything that its progress allows now.
+    /// Sends new entries and commit notifications to the followers. Entries for voters whose clients do not need them are deferred, unless those voters are required for a majority.
     pub(super) fn replicate(&mut self) {
         self.replicate_to(|peer, progress, log, now_ms| {
             !log.configuration().is_voter(peer) || !progress.hold(log, now_ms)
         });
+
         while let Some(needed) = self.needed_follower() {
             self.replicate_to(|peer, _, _, _| peer == needed);
         }
     }
 
+    /// Sends everything that flow control allows to each follower that `is_chosen` accepts.
     pub(super) fn replicate_to(
         &mut self,
         is_chosen: impl Fn(NodeId, &mut Progress, &Log, u64) -> bool,
@@ -125,12 +127,13 @@ impl Raft {
         }
     }
 
-    /// Returns a follower whose entries wait, unless a majority of quick ones will store them all.
+    /// Returns a follower whose deferred entries must be sent now, so that a majority stores the whole log soon. Returns `None` if no entries are deferred, or if the appends already sent are expected to achieve that.
     fn needed_follower(&self) -> Option<NodeId> {
         let Role::Leader(leader) = &self.role else { return None };
         let held = leader.progress.iter().filter(|(_, progress)| progress.is_held());
         held.clone().next()?;
 
+        // Rely on the appends in flight only for followers that are about as fast as the fastest.
         let followers = leader.progress.values();
         let prompt = followers.filter(|progress| progress.expected_index(self.now_ms).is_some());
         let quickest_us = prompt.map(|progress| progress.latency.average_us()).min().unwrap_or(0);
@@ -139,6 +142,7 @@ impl Raft {
             if takes_turns { progress.expected_index(self.now_ms) } else { None }
         };
 
+        // Predict the index that each voter will soon have stored. The voter without a `Progress` is this leader.
         let last = self.log.last_index();
         let stored = |voter| match leader.progress.get(&voter) {
             Some(progress) => expected(progress).unwrap_or(progress.match_index()),
@@ -149,26 +153,26 @@ impl Raft {
             return None;
         }
 
+        // Choose the fast follower that has been sent the least, which rotates the immediate appends among the fast followers.
         let needed = held.min_by_key(|(_, progress)| expected(progress).unwrap_or(last));
         needed.map(|(peer, _)| *peer)
     }
 
-    /// Sends `outgoing`, if any, to one follower.
+    /// Adds the message or disk read for follower `to`, if there is one, to the next Ready.
     pub(super) fn send_outgoing(&mut self, to: NodeId, outgoing: Option<Outgoing>) {
         if let Some(outgoing) = outgoing {
             dispatch(&mut self.outbox, to, self.hard_state.term, self.log.commit(), outgoing);
         }
     }
 
-    /// Records whether the follower `peer` can wait a moment for entries and commit indexes, which then travel
-    /// together. This is only a hint, and ends with the term or the link.
+    /// Records whether the leader may briefly delay entries and commit notifications for `peer`, to combine them into fewer messages. This is only a hint. It is reset when the term ends or the link breaks.
     pub fn allow_delay(&mut self, peer: NodeId, allows_delay: bool) {
         if let Some(progress) = self.progress_of(peer) {
             progress.allows_delay = allows_delay;
         }
     }
 
-    /// Records that a client of the follower `peer` waits until `index` is committed.
+    /// Records that a client of the follower `peer` is waiting for the commit of `index`, so the leader must not delay messages to that follower.
     pub fn await_commit(&mut self, peer: NodeId, index: Index) {
         if let Some(progress) = self.progress_of(peer) {
             progress.awaited = progress.awaited.max(index);
@@ -186,7 +190,7 @@ impl Raft {
         let Role::Leader(leader) = &self.role else { return };
         let round = leader.reads.round();
         for (&peer, progress) in leader.progress.iter().filter(|(peer, _)| is_chosen(**peer)) {
-            // A follower's log may conflict beyond its match index, so it must not commit there.
+            // The follower's log may conflict with the leader's beyond its match index, so it must not commit further than that.
             let commit = self.log.commit().min(progress.match_index());
             self.outbox.send(peer, Message::Heartbeat { term, commit, round });
         }
@@ -200,6 +204,7 @@ impl Raft {
             "{from} matches entry {match_index} of a log that ends at {}",
             self.log.last_index()
         );
+
         progress.appended(match_index, self.now_ms);
         self.advance_commit();
         self.advance_transfer();
@@ -218,6 +223,7 @@ impl Raft {
         if round == Message::TRAILER {
             progress.undelivered_ms = 0;
         }
+
         let overdue = progress.on_heartbeat_reply(round, &self.log, &self.config, self.now_ms);
         self.send_outgoing(from, overdue);
         self.finish_read_rounds();
@@ -235,20 +241,25 @@ impl Raft {
         if agreed <= self.log.commit() || agreed < leader.term_start {
             return;
         }
+
         self.log.commit_to(agreed);
+
+        // Record how long the majority took, to detect when this leader's disk is much slower than theirs.
         let holders = leader.progress.iter().filter(|(peer, progress)| {
             progress.match_index() >= agreed && self.log.configuration().is_voter(**peer)
         });
         let linked_ms = holders.map(|(_, progress)| progress.linked_ms).max().unwrap_or(0);
         self.durability.committed(agreed, linked_ms, self.now_ms);
+
         self.settle();
         self.advance_membership();
     }
 
-    /// Updates the unsettled bytes after the commit index or the durable index has moved.
+    /// Subtracts the entries that are now both committed and durable from the pending bytes that limit proposals.
     pub(super) fn settle(&mut self) {
         let Role::Leader(leader) = &mut self.role else { return };
         let settled = self.log.commit().min(self.durability.index());
+        debug_assert!(settled >= leader.settled, "a leader's commit and durable indexes never fall");
         leader.unsettled_bytes -= self.log.bytes_between(leader.settled, settled);
         leader.settled = settled;
     }

@@ -10,8 +10,7 @@
 //!                          replicates from here <------- Appended     <-- snapshot_installed
 //! ```
 //!
-//! A window of chunks is in flight (`chunks`). The follower names the next offset that it needs, so a transfer
-//! resumes after a lost message or a broken link, and starts over after a restart of the follower.
+//! The leader keeps a window of chunks in flight (see `chunks`). Each ack names the next offset that the follower needs. So a transfer resumes after a lost message or a broken link, and starts over after a restart of the follower.
 
 use bytes::Bytes;
 
@@ -24,7 +23,7 @@ use crate::types::{Index, NodeId, SnapshotMeta};
 /// A snapshot being received.
 #[derive(Clone, Debug)]
 pub(super) struct Incoming {
-    /// The sender. The same snapshot may differ byte for byte on another server.
+    /// The leader that sends the snapshot. Chunks from different senders must not be combined, because their files for the same snapshot may differ.
     from: NodeId,
     meta: SnapshotMeta,
     /// All bytes before this offset were passed to the disk.
@@ -34,12 +33,12 @@ pub(super) struct Incoming {
     is_complete: bool,
 }
 
-/// A snapshot that was dropped.
+/// A received snapshot that the driver rejected, and whose transfer will be retried.
 #[derive(Clone, Debug)]
 pub(super) struct Rejected {
     from: NodeId,
     index: Index,
-    /// The time before which no chunk of that sender is accepted.
+    /// Chunks from the same sender are ignored until this time.
     retry_at_ms: u64,
 }
 
@@ -62,11 +61,13 @@ impl Raft {
         let Role::Leader(leader) = &mut self.role else { return };
         let Some(progress) = leader.progress.get_mut(&to) else { return };
         let Some(transfer) = progress.awaiting(meta, offset) else { return };
+
         let Some((data, last)) = chunk else {
             let restart = progress.chunk_gone(meta, &self.log, self.now_ms);
             self.send_outgoing(to, restart);
             return;
         };
+
         assert!(data.len() <= MAX_SNAPSHOT_CHUNK_BYTES, "a part of a snapshot is too large");
         transfer.sent(data.len(), last, leader.reads.round(), self.now_ms);
         let meta = Box::new(meta.clone());
@@ -84,6 +85,7 @@ impl Raft {
             match_index, received.meta.index,
             "another snapshot was received than was installed"
         );
+
         self.log.restart(meta);
         self.durability.restart(match_index);
         if let Some(leader) = self.known_leader() {
@@ -91,22 +93,20 @@ impl Raft {
         }
     }
 
-    /// Records that the snapshot at `index` was dropped before its end or as a whole. Its sender's chunks are
-    /// ignored until `retry_at_ms`; then the transfer starts again. Another snapshot that is being
-    /// received goes on.
+    /// Records that the driver has discarded the partly or fully received snapshot at `index`. Chunks from its sender are ignored until `retry_at_ms`, and then the transfer starts over. Does nothing if another snapshot is being received by now.
     pub fn snapshot_rejected(&mut self, index: Index, retry_at_ms: u64) {
         if let Some(dropped) = self.incoming.take_if(|incoming| incoming.meta.index == index) {
             self.rejected = Some(Rejected { from: dropped.from, index, retry_at_ms });
         }
     }
 
-    /// Returns whether a snapshot is arriving or being installed that covers entries to come.
+    /// Returns whether a snapshot beyond the commit index is being received or installed.
     #[must_use]
     pub fn awaits_snapshot(&self) -> bool {
         self.received_bytes().is_some()
     }
 
-    /// Returns how much of that snapshot has arrived.
+    /// Returns the number of bytes received of a snapshot beyond the commit index, or `None` if no such snapshot is being received or installed.
     #[must_use]
     pub fn received_bytes(&self) -> Option<u64> {
         let incoming = self.incoming.as_ref()?;
@@ -119,8 +119,7 @@ impl Raft {
         self.incoming.as_ref().is_some_and(|incoming| incoming.is_complete)
     }
 
-    /// Asks for a dropped snapshot once the pause is over. The leader would repeat its last chunk only
-    /// after a wait that has doubled with each ignored one.
+    /// Asks the leader to restart a rejected snapshot once the retry delay has passed. Without this request, the leader would resend only after its retransmission timeout, which has doubled with each ignored chunk.
     pub(super) fn retry_snapshot(&mut self, leader: NodeId) {
         let due = self.rejected.take_if(|rejected| rejected.retry_at_ms <= self.now_ms);
         if let Some(Rejected { index, .. }) = due {
@@ -137,16 +136,18 @@ impl Raft {
 
     pub(super) fn on_snapshot_chunk(&mut self, from: NodeId, chunk: SnapshotWrite) {
         self.follow(from);
-        // Another leader has another file.
+        // Stop ignoring chunks when the retry delay has passed, or when they come from a new leader, which sends a different file.
         self.rejected
             .take_if(|rejected| rejected.from != from || rejected.retry_at_ms <= self.now_ms);
         if self.is_installing() || self.rejected.is_some() {
             return;
         }
+
         if self.log.holds(Position { index: chunk.meta.index, term: chunk.meta.term }) {
-            // The log already holds the snapshot's last entry, so it matches the leader's.
+            // The log already has the snapshot's last entry, so it matches the leader's up to there, and the snapshot is not needed.
             self.log.commit_to(chunk.meta.index);
         }
+
         if chunk.meta.index <= self.log.commit() {
             let match_index = self.log.commit();
             self.incoming.take_if(|incoming| incoming.meta.index <= match_index);
@@ -156,7 +157,10 @@ impl Raft {
         self.receive(from, chunk);
     }
 
+    /// Passes a chunk to the disk if it is the next one of its snapshot, and acknowledges the next offset needed. A chunk of another snapshot or sender starts a new transfer. The last chunk is only acknowledged after the installation.
     fn receive(&mut self, from: NodeId, chunk: SnapshotWrite) {
+        debug_assert!(!self.is_installing(), "no chunk is accepted while a snapshot is installed");
+
         let index = chunk.meta.index;
         let len_bytes = chunk.data.len() as u64;
         let is_same = |incoming: &Incoming| {
@@ -170,12 +174,14 @@ impl Raft {
             next_offset: 0,
             is_complete: false,
         });
+
         let is_next = chunk.offset == incoming.next_offset;
         if is_next {
             incoming.next_offset += len_bytes;
             incoming.is_complete = chunk.last;
             self.outbox.snapshot_writes.push(chunk);
         }
+
         let offset = incoming.next_offset;
         let is_complete = incoming.is_complete;
         self.incoming = Some(incoming);

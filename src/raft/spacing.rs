@@ -1,9 +1,6 @@
-//! Limits the batches or read rounds in flight by time.
+//! Paces write batches or ReadIndex rounds, so that many requests share each one.
 //!
-//! Each one costs every member messages, so calls should share them. On a fast path, a small count does that:
-//! calls that arrive meanwhile form the next batch, and wait for less than a millisecond. Over a distance or a
-//! slow disk they would wait for a whole round trip. So beyond that count, the next one leaves once the last is
-//! about a millisecond old.
+//! Each batch costs every member messages. When batches complete quickly, a small limit on the number in flight is enough: requests that arrive meanwhile form the next batch, and wait for less than a millisecond. With a long round trip or a slow disk, that limit would make them wait for a whole round trip. So beyond the limit, another batch may still be sent once the previous one is about a millisecond old.
 //!
 //! ```text
 //!   fast path   |──>|──>|──>            the count decides
@@ -12,27 +9,26 @@
 //!                  |───────────────>
 //! ```
 //!
-//! The gap grows with the number in flight, so that the most of them span about half a second.
+//! The gap grows with the number of batches in flight, so that the maximum number spans about half a second.
 
-/// The most in flight.
+/// The maximum number of batches in flight.
 const MAX_IN_FLIGHT: usize = 128;
-/// The gap before the first one beyond the count. The clock counts whole milliseconds, so a gap of 1 may end at once.
+/// The minimum gap before the first batch that exceeds the unpaced limit. It is 2 because the clock counts whole milliseconds, so a gap of 1 could end at once.
 const FIRST_GAP_MS: u64 = 2;
-/// Later gaps are 1 ms, and another for this many in flight.
+/// Later gaps are 1 ms, plus 1 ms for every this many batches in flight beyond the unpaced limit.
 const IN_FLIGHT_PER_MS: usize = 16;
 
-/// The departures on one path.
+/// Decides when the next write batch or ReadIndex round of one queue may be sent.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Spacing {
-    /// The time at which the last one left.
+    /// The time at which the last batch was sent.
     sent_ms: u64,
-    /// The time at which the one that waits may leave, or 0.
+    /// The time at which the delayed batch may be sent, or 0 if no batch is delayed.
     due_ms: u64,
 }
 
 impl Spacing {
-    /// Returns whether another may leave beside those `in_flight`, and if so, records that it does.
-    /// Up to `enough` leave without a gap.
+    /// Returns whether another batch may be sent now, and if so, records it as sent. Up to `enough` batches may be in flight without any gap between them.
     pub fn admit(&mut self, in_flight: usize, enough: usize, now_ms: u64) -> bool {
         self.due_ms = match in_flight.checked_sub(enough) {
             _ if in_flight >= MAX_IN_FLIGHT => u64::MAX,
@@ -48,7 +44,7 @@ impl Spacing {
         true
     }
 
-    /// Returns the time after `now_ms` at which the one that was refused may leave, or `u64::MAX`.
+    /// Returns the time after `now_ms` at which the delayed batch may be sent, or `u64::MAX` if no batch waits for a timer.
     #[must_use]
     pub fn deadline_ms(&self, now_ms: u64) -> u64 {
         if self.due_ms > now_ms { self.due_ms } else { u64::MAX }

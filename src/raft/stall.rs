@@ -1,36 +1,33 @@
-//! Decides whether a leader with a stalled disk gives way.
+//! Decides whether a leader must step down because its own disk has stalled.
 //!
-//! It gives way to a majority with much faster disks. It also gives way to any majority that can commit without it:
-//! after some seconds, or at once if its disk hangs.
+//! The leader steps down in two cases:
+//! 1. A majority has much faster disks. With the default settings, this takes four election timeouts, or 1.2 s.
+//! 2. A majority can commit without the leader's disk, and has been ahead of it or blocked on it for about 4 s. If the disk counts as hung, which it does after 12 s, the leader does not wait any longer.
 //!
-//! With the default settings, the first case takes four election timeouts, or 1.2 s, and the second about 4 s.
-//! A higher election timeout or long round trips lengthen both. At 12 s the disk counts as hung, which ends
-//! the second wait.
+//! A higher election timeout or long round trips lengthen both waits.
 //!
-//! If all disks are slow or stalled, it stays. No server could store a vote, and without a leader reads would stop too.
-//! Shared storage stalls its disks at slightly different times, so an earlier acknowledgement proves nothing.
+//! If all disks are slow or stalled, the leader stays: no server could store a vote, and without a leader reads would stop too. Disks on shared storage stall at slightly different times, so one acknowledgement from before the stall does not prove that a follower's disk still works.
 
 use super::progress::Progress;
 use super::{Raft, Role};
 use crate::types::{Entry, Index};
 
-/// The number of election timeouts without a confirmed write after which a disk counts as stalled.
-/// Shared disks sometimes pause for one; waiting that long is faster than an election.
+/// The number of election timeouts without a completed write after which a disk counts as stalled. Shared disks sometimes pause for about one election timeout, and waiting for them is faster than an election.
 const STALLED_DISK_TIMEOUTS: u64 = 4;
-/// The time for which a majority waits for one write of the leader: twice the slowest supported fsync.
+/// The time for which a majority may be ahead of, or blocked on, one write of the leader before the leader steps down. It is twice the slowest supported fsync.
 const AWAITED_DISK_MS: u64 = 4_000;
 
-/// A leader's evidence about the other disks.
+/// The leader's record of the followers' disks, which distinguishes a stall of its own disk from a stall of all disks.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Stall {
-    /// The last time at which every majority of the others had an overdue append.
+    /// The last time at which the followers without an overdue append were not a majority, which suggests that their disks had stalled too.
     shared_ms: Option<u64>,
-    /// The leader's durable index when it has last tested them with an empty entry.
+    /// The leader's durable index when it last appended a no-op entry to test the followers' disks. It limits the test to one entry per stall.
     probed_at: Option<Index>,
 }
 
 impl Raft {
-    /// Updates the evidence, and returns whether this leader must give way.
+    /// Updates the stall measurements, and returns whether this leader must step down because its disk has stalled while the followers' disks work.
     pub(super) fn is_stalled_alone(&mut self) -> bool {
         let now_ms = self.now_ms;
         let stall_ms = self.stall_ms();
@@ -44,11 +41,11 @@ impl Raft {
             leader.stall.shared_ms = Some(now_ms);
         }
 
-        // This disk may be the last to resume.
+        // After a stall of all disks, this disk may simply be the last to resume. Give it a full stall timeout from the end of the shared stall.
         is_stalled && leader.stall.shared_ms.is_none_or(|shared_ms| now_ms >= shared_ms + stall_ms)
     }
 
-    /// Appends an empty entry halfway through a stall, if no write tests the other disks.
+    /// Appends a no-op entry halfway through the stall timeout, if no uncommitted entry is in flight. The followers' acknowledgements then show whether their disks have stalled too.
     pub(super) fn probe_disks(&mut self) {
         let is_due = self.durability.is_outpaced(self.now_ms, self.stall_ms() / 2)
             && self.log.commit() == self.log.last_index()
@@ -56,13 +53,13 @@ impl Raft {
         let Role::Leader(leader) = &mut self.role else { return };
 
         let durable = self.durability.index();
-        if is_due && leader.stall.probed_at.replace(durable) != Some(durable) {
+        if is_due && leader.stall.probed_at != Some(durable) {
+            leader.stall.probed_at = Some(durable);
             self.append_as_leader(Entry::noop(self.log.last_index().next(), self.term()));
         }
     }
 
-    /// Returns the time after which a disk counts as stalled. Failed elections stretch it only up to
-    /// [`AWAITED_DISK_MS`], which covers a slow disk.
+    /// Returns the time without a completed write after which a disk counts as stalled. It grows when the election timeout backs off, but that growth ends at [`AWAITED_DISK_MS`], which is enough for any supported disk.
     pub(super) fn stall_ms(&self) -> u64 {
         let timing = &self.config.timing;
         let usual_ms = STALLED_DISK_TIMEOUTS * timing.reply_ms();
@@ -70,8 +67,7 @@ impl Raft {
         usual_ms.max(stretched_ms.min(AWAITED_DISK_MS))
     }
 
-    /// Returns whether the other voters can commit without this leader's disk: a majority
-    /// has stored more than it has, or waits only for that disk.
+    /// Returns whether a majority of the voters consists of responsive followers that have stored more than the leader's disk, or are blocked on a read from that disk. Such a majority could commit without this leader.
     fn is_replaceable(&self) -> bool {
         self.are_majority(|it| {
             self.now_ms - it.contact_ms() < self.config.timing.election_ms()
@@ -79,7 +75,7 @@ impl Raft {
         })
     }
 
-    /// Returns whether the followers that pass `test` are a majority of the voters.
+    /// Returns whether the followers that satisfy the predicate are a majority of the voters, without counting the leader.
     fn are_majority(&self, test: impl Fn(&Progress) -> bool) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
         self.is_majority(|voter| leader.progress.get(&voter).is_some_and(&test))

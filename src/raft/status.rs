@@ -7,7 +7,7 @@ use super::progress::{Progress, ProgressState};
 use super::{Position, Raft, Role, quorum};
 use crate::types::{Configuration, EntryKind, HardState, Index, NodeId, Term, Timing};
 
-/// The state of one server at one moment.
+/// A point-in-time view of one server's Raft state.
 #[derive(Clone, Debug)]
 pub struct Status<'a> {
     /// The id of the server.
@@ -20,8 +20,7 @@ pub struct Status<'a> {
     pub leader: Option<NodeId>,
     /// The commit index.
     pub commit: Index,
-    /// The leader's commit index of an election timeout ago, and at least the first entry of its term.
-    /// `None` on other servers.
+    /// The leader's commit index one election timeout ago, but at least the first entry of its term. A follower that has reached it counts as caught up. `None` if this server is not the leader.
     pub earlier_commit: Option<Index>,
     /// The index of the last entry in the log.
     pub last_index: Index,
@@ -39,7 +38,7 @@ pub struct Status<'a> {
     pub progress: BTreeMap<NodeId, PeerStatus>,
 }
 
-/// The values that change with almost every input, for callers that check each step of a server.
+/// The Raft state that changes with almost every input. It is cheaper to get than the full status, for callers that check it after each step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Outline {
     /// The role of the server in its term.
@@ -70,17 +69,17 @@ pub struct PeerStatus {
 pub enum RoleName {
     /// Appends entries to the log and replicates them.
     Leader,
-    /// Stores the leader's entries and votes.
+    /// Stores the leader's entries, and may vote.
     Follower,
-    /// Asks whether it could win an election.
+    /// Runs a pre-vote, to find out whether it could win an election.
     PreCandidate,
-    /// Requests votes.
+    /// Runs a campaign, and requests votes in a new term.
     Candidate,
-    /// Stores the leader's entries and does not vote. Also a server without a configuration.
+    /// Stores the leader's entries, and does not vote. A server that is in no configuration yet also has this role.
     Learner,
 }
 
-/// The times and commit indexes of a leader's heartbeats, back to one election timeout ago.
+/// The leader's commit index at each heartbeat, with its time, going back one election timeout. The oldest is the index that a follower must have reached to count as caught up.
 #[derive(Clone, Debug)]
 pub(super) struct RecentCommits(VecDeque<(u64, Index)>);
 
@@ -125,13 +124,13 @@ impl Raft {
         (self.term(), self.leader)
     }
 
-    /// Returns whether the voters for which `is_among` holds are a majority, in both sets if joint.
+    /// Returns whether the voters that satisfy the predicate are a majority. A joint configuration needs a majority of both voter sets.
     #[must_use]
     pub fn is_majority(&self, is_among: impl Fn(NodeId) -> bool) -> bool {
         quorum::agreed(self.log.configuration(), is_among) == Some(true)
     }
 
-    /// Returns the values that change with almost every input.
+    /// Returns the role, term, vote, commit index and end of the log, without the cost of a full [`status`](Raft::status).
     #[must_use]
     pub fn outline(&self) -> Outline {
         Outline {
@@ -169,8 +168,7 @@ impl Raft {
         self.log.position(index).map(|position| position.term)
     }
 
-    /// Returns whether the log may have commands in an entry that is later than `position`, by term and
-    /// then by index. Entries that are not in memory count as commands.
+    /// Returns whether the log may have client commands after `position`, comparing by term and then by index. No-op and configuration entries do not count. Entries that are not in memory are assumed to have commands.
     #[must_use]
     pub fn has_commands_after(&self, position: Position) -> bool {
         let is_later = |it: Position| (it.term, it.index) > (position.term, position.index);
@@ -196,6 +194,7 @@ impl Raft {
         }
     }
 
+    /// Returns the leader's commit index of one election timeout ago, or `None` if this server is not the leader.
     pub(super) fn earlier_commit(&self) -> Option<Index> {
         let Role::Leader(leader) = &self.role else { return None };
         leader.commits.0.front().map(|(_, commit)| *commit)

@@ -1,11 +1,8 @@
-//! Leadership transfer (thesis §3.10).
+//! Transfers leadership to another voter (thesis §3.10).
 //!
-//! The leader refuses proposals, waits until its whole log is committed and the target has it, and
-//! tells the target to campaign at once. The vote requests are marked, so voters ignore stickiness
-//! (see `election`). If no new leader is elected in time, the old one continues, and prefers another target.
+//! The leader rejects proposals, waits until its whole log is committed and the target has all of it, and then sends the target `TimeoutNow`. The target's vote requests are marked as a transfer, so voters answer them although they have a working leader (see `election`). If no new leader is elected in time, the old leader continues, and prefers another target next time.
 //!
-//! That time is long after slow disks, and all writes wait for it. So no transfer waits for a silent target,
-//! unless that was told to campaign.
+//! That timeout is long when disks are slow, and all writes are blocked until it ends. So a transfer is cancelled early if its target stops responding before `TimeoutNow` was sent.
 
 use thiserror::Error;
 
@@ -15,7 +12,7 @@ use super::rank::Fitness;
 use super::{Raft, Role};
 use crate::types::NodeId;
 
-/// The target of a failed transfer ranks lower for the duration of this many transfers.
+/// The target of a failed transfer ranks lower for this many transfer timeouts.
 const REMEMBERED_TRANSFERS: u64 = 30;
 
 /// A leadership transfer in progress.
@@ -23,11 +20,11 @@ const REMEMBERED_TRANSFERS: u64 = 30;
 pub(super) struct Transfer {
     to: NodeId,
     pub(super) deadline_ms: u64,
-    /// Whether the target was told to campaign.
+    /// True once `TimeoutNow` was sent to the target.
     is_told: bool,
 }
 
-/// The reason why a leadership transfer was refused.
+/// The reason why a leadership transfer was rejected.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum TransferError {
     /// This server is not the leader.
@@ -51,7 +48,7 @@ pub enum TransferError {
     /// The leader has had no contact with the target within the election timeout.
     #[error("the leader does not reach {0}; name another voter")]
     Silent(NodeId),
-    /// The leader has had no contact with another voter within the election timeout.
+    /// No other voter is healthy enough and has been in contact within the election timeout.
     #[error("no other voter can take over")]
     NoTarget,
 }
@@ -63,11 +60,10 @@ impl Transfer {
 }
 
 impl Raft {
-    /// Transfers leadership to `to`, or else to the best successor that has at least the fitness `least`.
-    /// Returns the target. Proposals are refused until the transfer completes or times out.
+    /// Starts a leadership transfer to `to`, or if that is `None`, to the best successor whose health is at least `least`. Returns the target. Proposals are rejected until the transfer completes or times out.
     ///
     /// # Errors
-    /// When this server is not the leader or has no valid target, as [`TransferError`] says.
+    /// When this server is not the leader or has no valid target; see [`TransferError`].
     pub fn transfer_leadership(
         &mut self,
         to: Option<NodeId>,
@@ -81,6 +77,7 @@ impl Raft {
         if let Some(transfer) = &leader.transfer {
             return Err(TransferError::InProgress { to: transfer.to });
         }
+
         let to = match to {
             Some(to) if !self.may_take_over(to) => return Err(TransferError::NotAVoter(to)),
             Some(to) if self.rank_of(to).fitness == Fitness::Leaving => {
@@ -92,6 +89,8 @@ impl Raft {
                 .best_successor(|id| self.rank_of(id).fitness >= least)
                 .ok_or(TransferError::NoTarget)?,
         };
+
+        debug_assert!(to != self.config.id, "a leader never transfers leadership to itself");
         let deadline_ms = self.now_ms + self.config.timing.settle_ms();
         if let Role::Leader(leader) = &mut self.role {
             leader.transfer = Some(Transfer { to, deadline_ms, is_told: false });
@@ -100,8 +99,7 @@ impl Raft {
         Ok(to)
     }
 
-    /// Tells the target to campaign once it has the whole log and all entries are committed, so that
-    /// this leader's clients learn the outcome of their writes. This leader's disk may still be behind.
+    /// Sends `TimeoutNow` to the target of the transfer once it has the whole log and all entries are committed. Waiting for the commit lets this leader's clients learn the outcome of their writes. The entries need not be durable on this leader's own disk.
     pub(super) fn advance_transfer(&mut self) {
         let term = self.term();
         let Role::Leader(leader) = &mut self.role else { return };
@@ -114,7 +112,7 @@ impl Raft {
         }
     }
 
-    /// Cancels a transfer that has timed out, or whose target has fallen silent before it was told.
+    /// Cancels a transfer that has timed out, or whose target stopped responding before `TimeoutNow` was sent. Also expires the penalty of earlier failed targets.
     pub(super) fn expire_transfer(&mut self) {
         let Role::Leader(leader) = &self.role else { return };
         let has_failed = leader.transfer.as_ref().is_some_and(|transfer| {
@@ -130,10 +128,10 @@ impl Raft {
         leader.failed_transfers.retain(|_, failed_ms| self.now_ms < *failed_ms + remembered_ms);
     }
 
-    /// Steps down at once and tells a successor to campaign, so that no election timeout is needed.
+    /// Steps down at once, and sends `TimeoutNow` to the best successor so that the cluster need not wait for an election timeout.
     pub(super) fn hand_over_and_step_down(&mut self) {
         if let Some(successor) = self.best_successor(|_| true) {
-            // A voter that has entries which were held back from the successor would refuse its vote.
+            // Send the successor its deferred entries first. Otherwise a voter that already has those entries would reject the successor's vote request.
             self.replicate_to(|peer, _, _, _| peer == successor);
             self.send(successor, Message::TimeoutNow { term: self.term() });
         }
@@ -146,7 +144,7 @@ impl Raft {
         }
     }
 
-    /// Returns whether this leader has not heard from a peer within the election timeout.
+    /// Returns whether this leader has received no message from `peer` within the election timeout. Returns true if this server is not the leader.
     pub(super) fn is_silent(&self, peer: NodeId) -> bool {
         let Role::Leader(leader) = &self.role else { return true };
         let contact_ms = leader.progress.get(&peer).map(Progress::contact_ms);

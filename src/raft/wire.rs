@@ -1,4 +1,4 @@
-//! Encodes and decodes messages. The peer link adds frames and checksums; entries have their own.
+//! Encodes and decodes Raft messages. The peer connection adds framing and a checksum; each entry also has its own checksum.
 //!
 //! ```text
 //!  +-----+------+--------------------------------------------------------------------------+
@@ -12,8 +12,7 @@
 //!  data                          to the end
 //! ```
 //!
-//! Integers are little-endian. Fields of variable length are last, so they end with the frame, and
-//! no memory is allocated for a length that a message claims.
+//! Integers are little-endian. Fields of variable length come last and end with the frame. So the decoder never allocates memory for a length field, which a corrupt message could make huge.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut, TryGetError};
 use thiserror::Error;
@@ -25,8 +24,7 @@ use crate::types::{
     Revision, SnapshotMeta, Term, check_commands,
 };
 
-/// The largest index and revision that a snapshot may have. No log reaches it, and later numbers do
-/// not overflow.
+/// The largest index and revision that a received snapshot may have. No real log reaches it, and it leaves enough headroom that later indexes and revisions cannot overflow.
 const MAX_LOG_INDEX: u64 = 1 << 60;
 
 /// The reason why a message could not be decoded.
@@ -38,28 +36,28 @@ pub enum WireError {
     /// Extra bytes follow the message.
     #[error("{0} bytes follow the message")]
     Trailing(usize),
-    /// This version does not know the message's tag.
+    /// The message's tag is unknown to this release.
     #[error("unknown message tag {0}")]
     Tag(u8),
-    /// A flag that is neither 0 nor 1.
+    /// A boolean field is neither 0 nor 1.
     #[error("a flag has the value {0}")]
     Flag(u8),
     /// A snapshot chunk exceeds its size limit.
     #[error("a part of a snapshot has {0} bytes, more than {MAX_SNAPSHOT_CHUNK_BYTES}")]
     Chunk(usize),
-    /// An entry is damaged.
+    /// An entry is corrupt.
     #[error("an entry is damaged: {0}")]
     Entry(#[from] EntryError),
     /// An entry does not follow the one before it.
     #[error("entry {0} does not follow the one before it")]
     Order(Index),
-    /// A configuration is damaged.
+    /// A configuration is corrupt.
     #[error("a configuration is damaged: {0}")]
     Configuration(#[from] ConfigurationError),
-    /// The commands of an entry are damaged.
+    /// The commands of an entry are corrupt.
     #[error("the commands of an entry are damaged: {0}")]
     Commands(#[from] CommandError),
-    /// An entry does not hold as many commands as its header says.
+    /// The number of commands in an entry differs from the count in its header.
     #[error("entry {0} does not hold as many commands as it says")]
     Count(Index),
     /// A snapshot's index or revision is too large.
@@ -97,7 +95,7 @@ pub fn encode(message: &Message, out: &mut BytesMut) {
     }
 }
 
-/// Appends the encoded message without its entries, and returns those. Their records must follow.
+/// Appends the encoded message to `out` without its entries, and returns those entries. The caller must send their records directly afterwards.
 pub fn encode_head<'a>(message: &'a Message, out: &mut BytesMut) -> &'a [Entry] {
     out.put_u8(tag(message));
     out.put_u64_le(message.term().0);
@@ -149,12 +147,13 @@ pub fn encode_head<'a>(message: &'a Message, out: &mut BytesMut) -> &'a [Entry] 
 /// Decodes a message from the whole of `bytes`. Its entries and data share the memory of `bytes`.
 ///
 /// # Errors
-/// When the bytes are not a message, or its entries are damaged, out of order, or of a later term
+/// When the bytes are not a message, or its entries are corrupt, out of order, or of a later term
 /// than the message.
 pub fn decode(mut bytes: Bytes) -> Result<Message, WireError> {
     let input = &mut bytes;
     let tag = input.try_get_u8()?;
     let term = Term(input.try_get_u64_le()?);
+
     let message = match tag {
         PRE_VOTE => Message::PreVote { term, last: position(input)? },
         PRE_VOTE_REPLY => Message::PreVoteReply { term, granted: flag(input)? },
@@ -184,6 +183,7 @@ pub fn decode(mut bytes: Bytes) -> Result<Message, WireError> {
         NEWER_TERM => Message::NewerTerm { term },
         other => return Err(WireError::Tag(other)),
     };
+
     if bytes.is_empty() { Ok(message) } else { Err(WireError::Trailing(bytes.len())) }
 }
 
@@ -238,7 +238,7 @@ fn flag(input: &mut Bytes) -> Result<bool, WireError> {
     }
 }
 
-/// Decodes entries that follow `prev` and each other, none of a later term than `term`.
+/// Decodes the entries of an append. They must be contiguous after `prev`, with terms that never decrease and do not exceed `term`.
 fn entries(input: &mut Bytes, prev: Position, term: Term) -> Result<Vec<Entry>, WireError> {
     let mut entries = Vec::new();
     let mut before = prev;
@@ -249,12 +249,14 @@ fn entries(input: &mut Bytes, prev: Position, term: Term) -> Result<Vec<Entry>, 
         if !follows {
             return Err(WireError::Order(entry.index()));
         }
+
         if entry.upgrade() > Some(Format::LATEST) {
-            // The rest may have unknown commands. The replica does not pass this message to Raft.
+            // This entry upgrades to a format that this release does not support, so later entries may have unknown commands. Stop decoding. The replica detects the upgrade and does not pass this message to Raft.
             input.clear();
             entries.push(entry);
             break;
         }
+
         let count = match entry.kind() {
             EntryKind::Commands => check_commands(&entry.body())?,
             EntryKind::Configuration => Configuration::decode(entry.body()).map(|_| 0)?,
@@ -263,6 +265,7 @@ fn entries(input: &mut Bytes, prev: Position, term: Term) -> Result<Vec<Entry>, 
         if count != entry.count() {
             return Err(WireError::Count(entry.index()));
         }
+
         before = Position::from(&entry);
         entries.push(entry);
     }

@@ -1,4 +1,4 @@
-//! A test cluster of servers with their disks and network. Each step is explicit and traced.
+//! Simulates a Raft cluster for tests: servers, their disks and the network. The test triggers each step explicitly, and each step is written to a trace.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt::Write as _;
@@ -48,7 +48,7 @@ pub(super) struct Server {
     pub(super) raft: Option<Raft>,
     pub(super) disk: Disk,
     pub(super) state: State,
-    /// Readys in flight to the disk.
+    /// The Readys in flight to the disk.
     pub(super) writing: VecDeque<Ready>,
     /// A snapshot that is on the disk but not loaded yet.
     installing: Option<(SnapshotMeta, bytes::Bytes)>,
@@ -56,13 +56,13 @@ pub(super) struct Server {
     is_disk_held: bool,
     /// Whether the next received snapshot fails its checks.
     pub(super) is_snapshot_damaged: bool,
-    /// Reads without an answer.
+    /// The contexts of the reads that have no result yet.
     reads: BTreeSet<u64>,
     lives: u64,
     seen: Seen,
 }
 
-/// The last traced state of a server.
+/// The state of a server when it was last written to the trace. Only changes are traced.
 #[derive(Default, PartialEq)]
 struct Seen {
     role: Option<RoleName>,
@@ -128,8 +128,7 @@ impl Cluster {
         self.pump(id);
     }
 
-    /// Stops a server. Its first `kept` unfinished writes reach the disk, and the first `torn`
-    /// entries of the next one.
+    /// Crashes a server. Its first `kept` unfinished writes still reach the disk. Of the next write, only the first `torn` entries do.
     pub(super) fn crash(&mut self, id: NodeId, kept: usize, torn: usize) {
         let server = self.servers.get_mut(&id).expect("a known server");
         server.raft = None;
@@ -211,7 +210,7 @@ impl Cluster {
         self.pump(id);
     }
 
-    /// Tells a server that its link to `peer` broke.
+    /// Reports to a server that its link to `peer` broke.
     pub(super) fn break_link(&mut self, id: NodeId, peer: NodeId) {
         self.with(id, |raft, _| raft.link_broke(peer));
     }
@@ -277,7 +276,7 @@ impl Cluster {
         }
     }
 
-    /// Installs a received snapshot, or rejects it if it is damaged.
+    /// Installs a received snapshot, or rejects it if it is corrupt.
     fn install(&mut self, id: NodeId) {
         let now_ms = self.now_ms;
         let server = self.servers.get_mut(&id).expect("a known server");
@@ -338,7 +337,7 @@ impl Cluster {
         if waits && server.is_disk_held {
             server.writing.push_back(ready);
         } else {
-            // A disk that is not held has no writes in flight.
+            // The write completes at once. No earlier write is pending, because only a held disk queues writes.
             self.store(id, ready);
         }
     }
@@ -390,7 +389,7 @@ impl Cluster {
                     index <= raft.log.snapshot().index || raft.log.holds(Position { index, term })
                 });
             }
-            // Checked at the step of the commit, before another configuration may be active.
+            // Check durability as soon as an entry commits. Later, another configuration with another majority may be active.
             for index in before.commit.0.max(raft.log.first_index().0 - 1)..now.commit.0 {
                 let entry =
                     raft.log.from(Index(index + 1)).next().expect("it is in the log").clone();

@@ -1,4 +1,4 @@
-//! A minimal disk and state machine for tests.
+//! Provides a minimal in-memory disk and state machine for the Raft tests.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use crate::raft::{Ready, Recovered, SnapshotWrite};
 use crate::types::{Configuration, Entry, EntryKind, HardState, Index, Revision, SnapshotMeta};
 
-/// The size of a snapshot file. It repeats the digest, so that a transfer needs several chunks.
+/// The size of a snapshot file. The file repeats the state's digest up to this size, so that a transfer needs several chunks.
 const FILE_BYTES: usize = 40;
 /// The size of a snapshot chunk.
 pub(super) const CHUNK_BYTES: usize = 16;

@@ -1,4 +1,4 @@
-//! The safety invariants, checked at every step of a test (§5.2, figure 3).
+//! Checks Raft's safety properties at every step of a test (§5.2, figure 3).
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use super::disk::{Disk, State};
 use crate::raft::quorum;
 use crate::types::{Configuration, Entry, HardState, Index, NodeId, Term};
 
-/// The history of a cluster, as far as the invariants need it.
+/// The history of a test cluster that is needed to check the safety properties.
 #[derive(Debug, Default)]
 pub(super) struct Invariants {
     leaders: BTreeMap<Term, NodeId>,

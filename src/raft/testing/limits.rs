@@ -1,4 +1,4 @@
-//! Tests of size limits, refused messages and misuse by the driver.
+//! Tests Raft's size limits, its rejection of impossible messages, and its panics on misuse by the driver.
 
 use bytes::Bytes;
 
@@ -31,7 +31,7 @@ fn sole_leader() -> Raft {
     raft
 }
 
-/// Returns the leader of two servers. Server 2 voted for it and sent nothing since.
+/// Returns the leader of a cluster of two. Server 2 has voted for it and has sent nothing since, so no entry commits.
 fn lonely_leader() -> Raft {
     let mut raft = started(1, &[1, 2]);
     raft.tick(raft.next_deadline_ms());
@@ -46,7 +46,7 @@ fn lonely_leader() -> Raft {
     raft
 }
 
-/// Passes `raft` a message that it must refuse, and returns the error.
+/// Passes `raft` a message that it must reject without any effect, and returns the error.
 fn refuse(raft: &mut Raft, from: u64, message: Message) -> ImpossibleMessage {
     let before = raft.outline();
     let error = raft.step(NodeId(from), message, 0).expect_err("it is impossible");

@@ -1,4 +1,4 @@
-//! Tests whole clusters in one thread: golden scripts, random histories and model checking.
+//! Tests whole Raft clusters in one thread: golden scripts, random histories and model checking.
 #![allow(missing_docs, reason = "the name of a search says what it checks")]
 #![cfg_attr(
     not(all(test, feature = "searches")),

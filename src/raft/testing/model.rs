@@ -19,22 +19,15 @@
 //! ```
 //!
 //! # Bounds and omissions
-//! `Bound` limits the actions that could repeat forever. Deliveries need no limit: the network is
-//! the set of all messages ever sent, and each may be delivered at any time, repeatedly, or never.
-//! This covers loss, delay, reordering and duplication without a separate state for each.
+//! `Bound` limits the actions that could repeat forever. Deliveries need no limit: the network is the set of all messages ever sent, and each may be delivered at any time, repeatedly, or never. This covers loss, delay, reordering and duplication without a separate state for each.
 //!
-//! Time is omitted: clocks stand still, and any timeout may fire in any state (see `server`).
-//! States that differ only in times are equal, which is sound because safety must not depend on
-//! time. This has four consequences:
+//! Time is omitted: the clocks never advance, and any timeout may fire in any state (see `server`). States that differ only in times are equal, which is sound because safety must not depend on time. This has four consequences:
 //! - Pre-votes always succeed. They only restrict campaigns, so more states are explored.
-//! - Only the leader itself refuses votes for stickiness. Such a refusal equals a lost vote
-//!   request.
-//! - A message is lost once its receiver's durable term is newer. Its only effect would be a
-//!   [`Message::NewerTerm`] in reply, which is explored until the new term is durable.
-//! - Nothing is sent again because of an overdue reply: no message is lost for good.
+//! - Leader stickiness applies only on the leader itself. A follower that ignores a vote request is equivalent to a lost request, which is explored anyway.
+//! - A message is dropped once its receiver's durable term is newer. Its only effect would be a [`Message::NewerTerm`] in reply, and that case is explored while the new term is not yet durable.
+//! - Nothing is retransmitted after a timeout, because the original message can still be delivered.
 //!
-//! Reads, snapshots and requested leadership transfers are covered by the random histories. A
-//! stalled disk equals one that has not finished yet.
+//! Reads, snapshots and requested leadership transfers are covered by the random histories instead. A stalled disk needs no action of its own: it is a write that has not finished yet.
 
 mod properties;
 pub mod scenarios;
@@ -56,19 +49,19 @@ use crate::types::{Configuration, NodeId};
 struct Bound {
     /// The highest term.
     terms: u64,
-    /// The most campaigns of all servers in all terms.
+    /// The maximum number of campaigns of all servers in all terms.
     campaigns: u8,
-    /// The most proposed commands.
+    /// The maximum number of proposed commands.
     commands: u8,
-    /// The most proposed configuration changes.
+    /// The maximum number of proposed configuration changes.
     changes: u8,
-    /// The most crashes of all servers.
+    /// The maximum number of crashes of all servers.
     crashes: u8,
-    /// The most times that a leader loses contact with the other servers.
+    /// The maximum number of times that a leader loses contact with the other servers.
     lost_contacts: u8,
-    /// The most heartbeat intervals that pass.
+    /// The maximum number of heartbeat intervals that pass.
     heartbeats: u8,
-    /// The most writes in flight of one server. At the limit the server takes no other input.
+    /// The maximum number of writes in flight on one server. At the limit, the server takes no other input.
     writes: usize,
 }
 

@@ -1,4 +1,4 @@
-//! Runs random histories with failures, then checks that the cluster recovers without failures.
+//! Runs a Raft cluster through random actions and faults while checking its safety properties. Then ends the faults, and checks that the cluster recovers.
 //!
 //! Each seed gives one history. `RAFT_SEEDS=from..to make scenarios TESTS=raft::` selects other seeds.
 
@@ -9,7 +9,7 @@ use crate::types::{Index, NodeId};
 
 /// The number of actions before the failures end.
 const ACTIONS: usize = 800;
-/// The most rounds of ticks and deliveries until the cluster has recovered.
+/// The maximum number of rounds of ticks and deliveries that the cluster may take to recover.
 const RECOVERY_ROUNDS: usize = 4_000;
 const MAX_SERVERS: u64 = 5;
 
@@ -37,7 +37,7 @@ struct History {
     servers: u64,
     /// The percentage of actions that are failures. It differs between histories.
     trouble_percent: u64,
-    /// The number of the latest read.
+    /// The context number of the latest read request.
     contexts: u64,
 }
 
@@ -161,7 +161,7 @@ impl History {
         self.cluster.read(id, self.contexts);
     }
 
-    /// Holds another disk if fewer than two are held, else releases all.
+    /// Delays the writes of this server's disk if fewer than two disks are delayed. Otherwise lets all delayed disks finish.
     fn toggle_disk(&mut self, id: NodeId) {
         let held: Vec<NodeId> = self.cluster.held_disks().collect();
         if held.len() < 2 {
@@ -258,7 +258,7 @@ impl History {
         panic!("the cluster has not recovered; entry {proposed:?}");
     }
 
-    /// Returns whether the leader's log lacks a proposal of an earlier leader.
+    /// Returns whether the leader's log ends before `index`, which means that the proposal of an earlier leader at that index was lost.
     fn is_behind(&self, leader: NodeId, index: Index) -> bool {
         self.cluster.raft(leader).is_some_and(|raft| raft.status().last_index < index)
     }

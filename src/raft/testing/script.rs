@@ -1,4 +1,4 @@
-//! Runs the golden scripts. Each script starts a cluster and shows one behaviour.
+//! Runs the golden scripts in `testscripts`. Each script drives a Raft cluster step by step, and its expected output shows one behaviour.
 //!
 //! The trace shows each message, write, applied entry and role change when it occurs; `a → b` is a
 //! message in flight. Messages are delivered and time passes only by command.
@@ -61,7 +61,7 @@ enum Command {
     Logs(Vec<String>),
     /// Fires the election timeout of one server.
     Timeout(u64),
-    /// Keeps a server out of elections for a time, as after its start.
+    /// Prevents a server from campaigning and voting for `ms` milliseconds, as happens after its start.
     Abstain { id: u64, ms: u64 },
     /// Fires the election timeout of one server and delivers all messages.
     Elect(u64),
@@ -151,9 +151,9 @@ enum Command {
     Crash(u64),
     /// Restarts a server.
     Restart(u64),
-    /// Tells a server that its link to another broke.
+    /// Reports to a server that its link to `peer` broke.
     BreakLink { id: u64, peer: u64 },
-    /// Tells a leader that a follower can wait for commit notices.
+    /// Reports to a leader that it may delay entries and commit notifications for the follower `peer`.
     Patient { id: u64, peer: u64 },
     /// Shows a server's state.
     Status(u64),
@@ -253,7 +253,7 @@ impl Script {
         for &id in others {
             self.cluster.add(NodeId(id), configuration(&[], &[]), &[], 0);
         }
-        // The initial role of each server needs no trace.
+        // Omit the initial role of each server from the trace.
         self.cluster.trace.clear();
     }
 

@@ -1,4 +1,4 @@
-//! The properties that hold in every state (§5.2, figure 3), and those that some state must reach.
+//! Defines the properties for model checking: safety properties that must hold in every state (§5.2, figure 3), and coverage properties that some state must reach.
 
 use stateright::Property;
 
@@ -90,7 +90,7 @@ pub(super) fn leader_applies_ahead() -> Property<RaftModel> {
     })
 }
 
-/// Requires the same of a follower.
+/// Requires a follower that has applied an entry before its disk has it.
 pub(super) fn follower_applies_ahead() -> Property<RaftModel> {
     Property::sometimes("a follower is ahead of its disk", |_, state: &State| {
         state.each_server().any(|server| !server.is_leader() && server.applied_ahead().count() > 0)

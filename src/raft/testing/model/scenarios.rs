@@ -1,4 +1,4 @@
-//! The initial states and bounds of the explorations. `sim/tests/searches.rs` lists and runs them.
+//! Defines the scenarios for model checking: each has an initial state and a bound on its actions. `sim/tests/searches.rs` lists and runs them.
 //!
 //! The tests that are not ignored visit about 156,000 states, up to 37 steps from the initial
 //! state. Each test prints its numbers.
@@ -104,7 +104,7 @@ pub fn a_follower_is_removed_while_leaders_change_and_one_crashes() {
     explore(settled(), bound, &[1, 2], vec![last_term_is_led(), change_completes()]);
 }
 
-/// Explores all states, or panics with the shortest path to a violation. `target`: the new voters.
+/// Explores all states within `bound`, and panics with the shortest path to any violation. `target` lists the voters after a configuration change.
 fn explore(start: State, bound: Bound, target: &[u64], reaches: Vec<Property<RaftModel>>) {
     let model = RaftModel { bound, start, target: configuration(target, &[]), reaches };
     let checker = model.checker().finish_when(HasDiscoveries::AnyFailures).spawn_bfs().join();
@@ -150,7 +150,7 @@ fn settled() -> State {
     state
 }
 
-/// Returns the same state, in which the leader does not wait for acknowledgements with its commit notices.
+/// Returns a fully replicated cluster whose leader considers its followers slow. The leader then sends them the commit index without waiting for their acknowledgements.
 fn with_slow_followers() -> State {
     let mut state = settled();
     state.act(NodeId(1), Server::expect_slow_followers);

@@ -1,9 +1,6 @@
 //! One server of the model: the real [`Raft`], its disk, and the writes in flight.
 //!
-//! The clock always shows [`NOW_MS`]. Raft only compares times with the clock, so the model moves
-//! the compared time instead of the clock, for example a deadline or the last contact with a peer.
-//! Thus no state contains times that distinguish it from an otherwise equal one, and any timeout
-//! may fire in any state.
+//! The clock always shows [`NOW_MS`]. Raft only compares stored times with the clock, so to fire a timeout the model changes the stored time, such as a deadline or the last contact with a peer. Thus states never differ only in their times, and any timeout may fire in any state.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -34,7 +31,7 @@ pub(super) struct Server {
     pub(super) disk: Disk,
     /// Readys that wait for the disk, oldest first.
     pub(super) writing: VecDeque<Ready>,
-    /// The entries that it has applied since its start.
+    /// The entries that the server has applied since it last started.
     pub(super) applied: Vec<Entry>,
 }
 
@@ -56,8 +53,7 @@ impl Server {
         Server::start(id, disk)
     }
 
-    /// Restarts the server without its unfinished writes. If `torn`, the entries of the oldest one
-    /// reach the disk, but not its term.
+    /// Restarts the server and loses its unfinished writes. If `torn`, the entries of the oldest write reach the disk, but its term and vote do not.
     pub(super) fn crash(&self, torn: bool) -> Server {
         let mut disk = self.disk.clone();
         if let (true, Some(ready)) = (torn, self.writing.front()) {
@@ -68,8 +64,7 @@ impl Server {
 
     /// Calls `act` and returns the messages that result.
     pub(super) fn act(&mut self, act: impl FnOnce(&mut Raft)) -> Vec<Envelope> {
-        // A server that sticks to its leader loses requests for votes, and may as well be one that
-        // such a request does not reach.
+        // Disable leader stickiness. A follower that ignores a vote request is equivalent to one that never receives it, and the model explores that case anyway.
         self.raft.leader_contact_ms = LONG_AGO_MS;
         act(&mut self.raft);
         self.raft.config.timing = default_config().timing;
@@ -83,7 +78,7 @@ impl Server {
         self.disk.store_entries(&ready.entries);
         self.raft.persisted(ready.number, NOW_MS);
         let mut sent = self.envelopes(ready.send_after_persist);
-        // Readys without writes waited only for the one before them.
+        // A Ready with nothing to write was queued only to wait for the write that has just finished.
         while let Some(next) = self.writing.pop_front_if(|next| !next.must_sync()) {
             sent.extend(self.envelopes(next.send_after_persist));
         }
@@ -133,7 +128,7 @@ impl Server {
         })
     }
 
-    /// Lets a leader take its followers for slow, so that it tells them of commits before they acknowledge.
+    /// Makes a leader consider its followers slow, so that it sends them the commit index before they acknowledge the entries.
     pub(super) fn expect_slow_followers(&mut self) -> Vec<Envelope> {
         self.act(|raft| {
             if let Role::Leader(leader) = &mut raft.role {

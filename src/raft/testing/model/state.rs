@@ -1,4 +1,4 @@
-//! A state of the model: servers, network, and the history that the properties need.
+//! Defines one state of the model checker: the servers, the network, and the history that the properties need.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -14,8 +14,7 @@ use crate::types::{Index, NodeId, Term};
 pub(super) struct State {
     /// Each server with its fingerprint.
     pub(super) servers: BTreeMap<NodeId, (u64, Arc<Server>)>,
-    /// All messages ever sent, by hash, except those of a term that their receiver has durably
-    /// left. Each may be delivered at any time, repeatedly, or never.
+    /// All messages ever sent, by hash, except those whose term is older than their receiver's durable term. Each may be delivered at any time, repeatedly, or never.
     pub(super) network: Arc<BTreeMap<u64, Arc<Envelope>>>,
     pub(super) history: Arc<History>,
     pub(super) spent: Spent,
@@ -93,7 +92,7 @@ impl State {
         }
     }
 
-    /// Removes messages to a server whose durable term is newer.
+    /// Removes the messages to server `to` whose term is older than its durable term.
     fn lose_what_came_too_late(&mut self, to: NodeId) {
         let late: Vec<u64> = self
             .network
