@@ -1,4 +1,4 @@
-//! Counts the keys of a backup, so that a save can tell whether the file that it replaces has many more.
+//! Counts the keys in a backup, so that a save can detect that the file it would replace has many more keys than the new one.
 
 use std::collections::BTreeSet;
 use std::io::{Read, Seek};
@@ -10,13 +10,13 @@ use super::verified::kind_of;
 use super::{etcd, native};
 use crate::storage::SnapshotPart;
 
-/// Returns the number of keys without a lease at the last revision of a backup, which needs no SHA-256.
+/// Returns the number of keys without a lease at the last revision of a backup. The file does not need a SHA-256.
 ///
-/// It holds only a 64-bit hash of each key, since a scheduled save may have far less memory than its cluster.
+/// Only a 64-bit hash of each key is held, because a scheduled save may have far less memory than its cluster.
 /// `max_memory_bytes` limits the leases and users in a file of etcd.
 ///
 /// # Errors
-/// When the file is damaged, incomplete or no backup.
+/// When the file is corrupt, incomplete or not a backup.
 pub fn count_unleased_keys(
     mut file: impl Read + Seek,
     max_memory_bytes: usize,

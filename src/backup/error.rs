@@ -17,33 +17,33 @@ pub enum Error {
     /// The bump would leave too few revisions.
     #[error(transparent)]
     Bump(#[from] BumpError),
-    /// The history of a base begins after this revision.
+    /// The requested revision, given here, is already compacted in the base backup.
     #[error("the base has compacted revision {0}; restore a later one")]
     Compacted(u64),
-    /// The file has neither format.
+    /// The file is in neither mökv's nor etcd's format.
     #[error("this is no backup, or only a part of one")]
     NoBackup,
-    /// Two passes gave different versions.
+    /// Two passes over the file read different versions, so it was modified in between.
     #[error("the file changed while it was read; stop the program that writes it")]
     Changed,
     /// A frame of mökv's format is invalid.
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
-    /// The file has whole pages, and nothing else.
+    /// The file consists of whole pages, without a SHA-256 after them.
     #[error(
         "the file does not end with a SHA-256; if it is the db file of a stopped etcd member, add --skip-hash-check"
     )]
     NoHash,
-    /// The file has a part of a page or of a SHA-256 at its end.
+    /// The file ends with an incomplete page or an incomplete SHA-256.
     #[error("the file is truncated, or has extra bytes at its end; copy or save it again")]
     Length,
     /// The SHA-256 is wrong.
     #[error("the file is damaged: it does not match the SHA-256 at its end; copy or save it again")]
     Hash,
-    /// The buckets of etcd are missing.
+    /// The bbolt file lacks this bucket, which every etcd database has.
     #[error("this bbolt file has no bucket `{0}`, so it is damaged or not from etcd")]
     Foreign(&'static str),
-    /// A key or value of a bucket is not what etcd writes.
+    /// A key or value in this bbolt bucket is not what etcd writes.
     #[error("the file is damaged: bucket `{0}` has an invalid record; copy or save it again")]
     Record(&'static str),
     /// The file ends before its last page.
@@ -53,7 +53,7 @@ pub enum Error {
     Truncated {
         /// The size of the file.
         found: u64,
-        /// The size that it states.
+        /// The size that the file's metadata requires.
         needed: u64,
     },
     /// A page has invalid content.

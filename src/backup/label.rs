@@ -1,4 +1,4 @@
-//! Reads whose state a backup has, without verifying the file. A save then knows what it replaces or removes.
+//! Reads the cluster and the revision of a backup, without verifying the whole file. A save uses them to check what it is about to replace or remove.
 
 use std::io::{Read, Seek};
 
@@ -7,16 +7,16 @@ use super::source::Kind;
 use super::verified::kind_of;
 use super::{etcd, native};
 
-/// The origin of a backup of either kind.
+/// The cluster and revision of a backup in either format.
 #[derive(Debug)]
 pub struct Label {
-    /// The cluster that it was taken from, or `etcd`, whose snapshots name none.
+    /// The id of the cluster that the backup was taken from, or `etcd` for a snapshot of etcd, which has no cluster id.
     pub cluster: String,
     /// The revision of the last change.
     pub revision: u64,
     /// False if the file ends without a SHA-256: it is truncated, or from a data directory.
     pub has_hash: bool,
-    /// The last change of a snapshot of etcd, which stands in for its cluster.
+    /// The last change in a snapshot of etcd. It identifies the history, since the snapshot has no cluster id.
     pub(super) last_change: Option<etcd::Change>,
 }
 
@@ -24,7 +24,7 @@ impl Label {
     /// Reads a few pages of a backup.
     ///
     /// # Errors
-    /// When the file is no backup, is of a later release, or these pages are damaged.
+    /// When the file is not a backup, is from a later release, or these pages are corrupt.
     pub fn read(mut file: impl Read + Seek) -> Result<Label, Error> {
         match kind_of(&mut file) {
             Kind::Mokv => native::label(file),
@@ -34,8 +34,7 @@ impl Label {
 
     /// Returns whether another backup is a later state of the same store, or an equal one.
     ///
-    /// An etcd that has lost its data keeps its ids, and may soon pass its old revision. So its later snapshot
-    /// must also have the last change of this one, unless it has compacted that revision.
+    /// An etcd that has lost its data keeps its ids, and may soon pass its old revision. So a later snapshot of etcd must also contain the last change of this one, unless that revision is compacted in it.
     ///
     /// # Errors
     /// As for [`read`](Label::read).

@@ -9,7 +9,7 @@ use foldhash::quality::FixedState;
 use crate::proto::mvccpb::KeyValue;
 use crate::types::{MAX_KEY_BYTES, MAX_TXN_BYTES};
 
-/// The most bytes of a key that a message shows.
+/// The maximum number of bytes of a key that an error message displays.
 const SHOWN_KEY_BYTES: usize = 80;
 
 /// A key or a value beyond mökv's limits.
@@ -21,7 +21,7 @@ pub struct Oversized {
 }
 
 impl Oversized {
-    /// Returns `None` if a store can hold this key and value.
+    /// Describes a key or value that exceeds mökv's limits. Returns `None` if a store can hold both.
     #[must_use]
     pub fn of(key: &[u8], value: &[u8]) -> Option<Oversized> {
         let key_bytes = key.len();
@@ -48,8 +48,7 @@ impl fmt::Display for Oversized {
     }
 }
 
-/// The live keys of a history that are oversized, and their revisions. A key may have megabytes, so only
-/// its hash is kept.
+/// The live keys of a history that exceed mökv's limits, each with the revision that wrote it. The map is keyed by hash, because such a key may be megabytes long.
 #[derive(Default)]
 pub(super) struct OversizedKeys(BTreeMap<u64, (Oversized, u64)>);
 
@@ -63,7 +62,7 @@ impl OversizedKeys {
         }
     }
 
-    /// Returns one of the keys, and the number of all.
+    /// Returns one of the oversized keys as an example, and their total number.
     pub(super) fn example(&self) -> Option<(&Oversized, usize)> {
         Some((&self.0.values().min()?.0, self.0.len()))
     }

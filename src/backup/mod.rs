@@ -1,16 +1,15 @@
 //! Reads and writes backups, and decides what a restore keeps.
 //!
 //! ```text
-//!   mökv's file (native) ─┐                                    ┌─► the first snapshot of a member
-//!   etcd's file (etcd) ───┼─► survey ─► plan ─► selected parts ─┤
-//!   either, and a log ────┘              ▲                     └─► a file of either kind (writer)
-//!     (replay)                         target
+//!   mökv's file (native) ─┐                                   ┌─► the first snapshot of a member
+//!   etcd's file (etcd) ───┼─► scan ─► plan ─► selected parts ─┤
+//!   either, and a log ────┘            ▲                      └─► a file of either kind (writer)
+//!     (replay)                       target
 //! ```
 //!
-//! Each source is read as the parts of a snapshot, in several passes, so that no value stays in memory.
-//! Readers only verify. `plan` alone decides on limits, memory, history, format and leases.
+//! Each source is read as a sequence of snapshot parts, in several passes, so that no value stays in memory. The readers only verify the data. All decisions about limits, memory, history, store format and leases are made in `plan`.
 //!
-//! A file is any `Read + Seek`. `server::backup` and `cli` have the paths, buckets and clocks.
+//! A file here is any `Read + Seek`. Paths, buckets and clocks are handled by `server::backup` and `cli`.
 
 pub mod archive;
 mod count;

@@ -13,9 +13,9 @@ use super::survey::Survey;
 use crate::storage::{BLOCK_BYTES, SnapshotDecoder, SnapshotPart, SnapshotSummary};
 use crate::types::{Format, Supplement};
 
-/// Verifies a backup that arrives in pieces of any size.
+/// Verifies a backup that arrives in chunks of any size.
 pub(crate) struct Decoder {
-    /// The bytes after the last whole block. At the end, they are the SHA-256.
+    /// The bytes after the last whole block. At the end of the file, they are its SHA-256.
     rest: Vec<u8>,
     bytes: u64,
     digest: Context,
@@ -31,8 +31,9 @@ impl Default for Decoder {
 }
 
 impl Decoder {
-    /// Adds the next bytes. The parts of earlier ones must have been taken.
+    /// Adds the next bytes. The caller must first have taken all parts that the earlier bytes completed.
     pub(crate) fn feed(&mut self, mut bytes: Vec<u8>) {
+        // Pass on only whole blocks, and hold the remainder back: it may be the SHA-256.
         bytes.splice(..0, self.rest.drain(..));
         self.rest.extend(bytes.drain(bytes.len() / BLOCK_BYTES * BLOCK_BYTES..));
         self.bytes += bytes.len() as u64;
@@ -45,7 +46,7 @@ impl Decoder {
         Ok(self.snapshot.next_part()?)
     }
 
-    /// Checks the end of the backup. Returns its contents and a hash of them.
+    /// Checks the end of the backup. Returns a summary, and a hash of the contents.
     pub(crate) fn finish(self, has_digest: bool) -> Result<(Summary, u64), Error> {
         let SnapshotSummary { cluster, meta, items: versions } = self.snapshot.finish()?;
         let digest = self.digest.finish();
@@ -76,8 +77,7 @@ impl<R: Read + Seek> Reader<R> {
         Ok(Reader { file, len_bytes, read_bytes: 0, decoder: Decoder::default() })
     }
 
-    /// Verifies a file that was just opened, with constant memory. Returns its contents, a hash of them,
-    /// and a survey with estimated sizes.
+    /// Verifies a file that was just opened, in constant memory. Returns a summary, a hash of the contents, and statistics whose sizes are only estimates.
     pub(super) fn verify(
         &mut self,
         progress: impl Fn(u64, u64),

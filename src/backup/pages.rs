@@ -13,31 +13,31 @@ use super::verified::Backup;
 use crate::proto::mvccpb::KeyValue;
 use crate::storage::SnapshotPart;
 
-/// The memory of a key in a page, beside its bytes and its value.
+/// The memory that a key takes in a page, not counting its name and its value.
 const KEY_OVERHEAD_BYTES: usize = 320;
 
-/// The keys with a prefix at one revision of a backup.
+/// Lists the keys with a prefix at one revision of a backup, page by page.
 pub struct Pages<'a> {
     prefix: &'a [u8],
     revision: u64,
     max_page_bytes: usize,
-    /// The least key of the next page, or `None` after the last.
+    /// The first key of the next page, or `None` after the last page.
     start: Option<Bytes>,
 }
 
-/// Consecutive keys, and the leases of their backup.
+/// A page of consecutive keys, with the remaining time of the backup's leases.
 #[derive(Default)]
 pub struct Page {
-    /// The versions lack their keys, which would cost a second reference.
+    /// The versions by key. Their own `key` field is left empty, to save a second reference to the name.
     keys: BTreeMap<Bytes, KeyValue>,
     bytes: usize,
-    /// The least key that did not fit.
+    /// The lowest key that did not fit into this page.
     end: Option<Bytes>,
     seconds_left: BTreeMap<i64, u64>,
 }
 
 impl<'a> Pages<'a> {
-    /// Prepares a list. The backup must have the revision. A page of one key may exceed `max_page_bytes`.
+    /// Prepares a listing. `revision` must be readable in the backup. A page with a single key may exceed `max_page_bytes`.
     #[must_use]
     pub fn new(prefix: &'a [u8], revision: u64, max_page_bytes: usize) -> Pages<'a> {
         Pages { prefix, revision, max_page_bytes, start: Some(Bytes::new()) }
@@ -85,7 +85,7 @@ impl<'a> Pages<'a> {
 }
 
 impl Page {
-    /// Replaces the version of a key, and gives up the highest keys until the rest fits.
+    /// Applies a put or a delete to the page, and then evicts the highest keys until the page fits into `max_bytes`.
     fn add(&mut self, version: &KeyValue, max_bytes: usize) {
         if self.end.as_ref().is_some_and(|end| version.key >= end) {
             return;
@@ -96,7 +96,7 @@ impl Page {
         let replaced = if version.version == 0 {
             self.keys.remove(&version.key)
         } else {
-            // Bytes that are not copied keep the buffer of their whole part.
+            // Copy the bytes, because a slice would keep the buffer of its whole snapshot part allocated.
             let [key, value] = [&version.key, &version.value].map(|it| Bytes::copy_from_slice(it));
             self.bytes += bytes_of(&key, version);
             self.keys.insert(key, KeyValue { key: Bytes::new(), value, ..*version })
@@ -112,8 +112,7 @@ impl Page {
         }
     }
 
-    /// Returns the keys in their order. One with a lease has the seconds that a restore would leave it, or 0
-    /// if the lease had ended before the backup was made.
+    /// Returns the keys in order. A key with a lease comes with the seconds that the lease would have left after a restore, or 0 if the lease had ended before the backup was made.
     pub fn into_keys(self) -> impl Iterator<Item = (KeyValue, Option<u64>)> {
         self.keys.into_iter().map(move |(key, version)| {
             let seconds = self.seconds_left.get(&version.lease).copied().unwrap_or(0);

@@ -2,31 +2,31 @@
 //!
 //! | | data of mökv | data of etcd |
 //! |---|---|---|
-//! | keys beyond the memory limit | a warning: only a server can delete them | refused |
-//! | store format | that of the file, unless a log needs a later one | the latest |
+//! | keys beyond the memory limit | a warning, because only a running server can delete them | rejected |
+//! | store format | that of the file, unless a replayed log needs a later one | the latest |
 //!
-//! The newest history that fits is kept. None of mökv's limits applies to a file for etcd.
+//! As much recent history is kept as fits into memory. None of mökv's limits applies if the target is a file for etcd.
 
 use super::error::Error;
 use super::source::Kind;
 use super::survey::Survey;
 use crate::types::{Bump, Format, Lease, Revision};
 
-/// The member or the file that a backup becomes.
+/// The destination of a restore or a conversion: a member, or a file.
 #[derive(Clone, Copy, Debug)]
 pub struct Target {
     /// The program that will read the data.
     pub kind: Kind,
     /// The memory limit of a member of mökv.
     pub memory_bytes: usize,
-    /// The rise of the revision.
+    /// The bump, by which the restore raises the revision.
     pub bump: Bump,
-    /// Leaves out the keys that mökv cannot hold, instead of refusing the backup.
+    /// True to leave out the keys that mökv cannot hold, instead of rejecting the backup.
     pub skips_oversized: bool,
 }
 
 impl Target {
-    /// Returns a target with any amount of memory, such as a file.
+    /// Returns a target without a memory limit, such as a file.
     #[must_use]
     pub fn unlimited(kind: Kind) -> Target {
         Target { kind, memory_bytes: usize::MAX, bump: Bump::NONE, skips_oversized: false }
@@ -38,25 +38,26 @@ impl Target {
     }
 }
 
-/// The state that a restore writes.
+/// The decisions for one restore: which revisions and keys it keeps, and in which store format.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Plan {
     /// Warnings for the user.
     pub warnings: Vec<String>,
-    /// The first revision that can be read, and the last one.
+    /// The oldest revision that can be read after the restore.
     pub(super) first: u64,
+    /// The revision of the store after the restore, including any bump.
     pub(super) last: u64,
     pub(super) format: Format,
-    /// The number of keys to prepare for, if the survey has counted them.
+    /// The number of live keys, for sizing the store's table, if the scan has counted them.
     pub(super) keys: Option<usize>,
-    /// The source may have versions that are to be left out.
+    /// True if the source may have versions from before `first` that must be left out.
     pub(super) compacts: bool,
     pub(super) keeps_oversized: bool,
-    /// Leases get their whole TTL, and locks lose their claims. A log shows neither renewals nor claims.
+    /// True if leases get their whole TTL again, and locks lose their claims. That is needed after a replay, because an archive's log records neither renewals nor claims.
     pub(super) restarts_leases: bool,
 }
 
-/// Plans a restore, or refuses it.
+/// Plans a restore. Fails if the target cannot hold the data.
 pub(super) fn plan(survey: &Survey, target: &Target) -> Result<Plan, Error> {
     let Survey { compacted, revision, ref sizes, .. } = *survey;
     let Revision(last) = target.bump.apply(Revision(revision))?;
@@ -67,14 +68,16 @@ pub(super) fn plan(survey: &Survey, target: &Target) -> Result<Plan, Error> {
         }
         Kind::Etcd => Vec::new(),
     };
+
     let first = match target.kind {
+        // A bump drops all history.
         _ if last > revision => last,
         Kind::Etcd => compacted,
-        // Otherwise an earlier value of a skipped key would become its live one.
+        // Drop the history before the last write of a skipped oversized key. Otherwise an earlier value of that key would become its current one.
         Kind::Mokv => sizes.first_within(target.share_bytes()).max(sizes.oversized.last_revision()),
     };
 
-    // The bump may also be an earlier one, to whose revision etcd has compacted.
+    // Besides this restore's bump, the file may have an earlier one, to whose revision etcd has compacted. Both need the compacted revision just below the bumped one.
     let first = first.max(compacted);
     let is_bumped = last > revision || survey.bumped_to == Some(first);
     Ok(Plan {
@@ -83,27 +86,30 @@ pub(super) fn plan(survey: &Survey, target: &Target) -> Result<Plan, Error> {
         last,
         format: format(survey),
         keys: sizes.keys,
-        // etcd removes compacted versions in the background.
+        // etcd removes compacted versions in the background, so its file may still contain some.
         compacts: first > compacted || survey.format.is_none(),
         keeps_oversized: target.kind == Kind::Etcd,
         restarts_leases: survey.is_replayed,
     })
 }
 
-/// Returns the warnings about data beyond mökv's limits, or refuses it.
+/// Checks the data against mökv's limits. Returns warnings for what can still be restored, and an error otherwise.
 fn check_limits(survey: &Survey, target: &Target) -> Result<Vec<String>, Error> {
     let is_from_etcd = survey.format.is_none();
     let mut warnings = Vec::new();
     let refuse = |why: String| Err(Error::Limit(why));
+
     if let Some(cause) = &survey.auth_excess {
         return refuse(format!("{cause}; change this in etcd, and save a new snapshot"));
     }
+
     if is_from_etcd && survey.leases > Lease::MAX_COUNT {
         return refuse(format!(
             "the file is too large: it has more than {} leases; revoke some in etcd",
             Lease::MAX_COUNT
         ));
     }
+
     if let Some((example, count)) = survey.sizes.oversized.example() {
         let cause = format!("{example} (keys beyond the limits: {count})");
         if !target.skips_oversized {
@@ -113,6 +119,7 @@ fn check_limits(survey: &Survey, target: &Target) -> Result<Vec<String>, Error> 
         }
         warnings.push(format!("{cause}; they are skipped, with all history before their writes"));
     }
+
     let needed_bytes = min_memory_bytes(survey);
     if needed_bytes > target.memory_bytes {
         let cause = format!(
@@ -138,16 +145,16 @@ pub(super) fn min_memory_bytes(survey: &Survey) -> usize {
     survey.sizes.live_bytes.div_ceil(7) * 8
 }
 
-/// Returns a memory limit with room for requests, history and as many keys again, if the keys need `min_bytes`.
+/// Returns a recommended memory limit if the keys need `min_bytes`. It leaves space for requests, for history, and for twice as many keys.
 #[must_use]
 pub fn recommended_memory_bytes(min_bytes: usize) -> usize {
     (2 * min_bytes + (64 << 20)).next_multiple_of(96 << 20)
 }
 
-/// Returns the store format. A restore never finishes an upgrade, which would prevent a rollback.
+/// Returns the store format of the restored data. A restore never finalizes an upgrade, because that would prevent a rollback.
 fn format(survey: &Survey) -> Format {
     match survey.format {
-        // The cluster may have raised its format after the base.
+        // The cluster may have raised its format after the base backup, so the replayed events may need the later one.
         Some(base) if survey.is_replayed => base.max(Format::AUTOMATIC),
         Some(base) => base,
         None => Format::LATEST,

@@ -1,7 +1,6 @@
-//! Continues a backup with later revisions, which an archive has.
+//! Continues a base backup with the later revisions from an archive's log.
 //!
-//! The events become versions at the end of the history. No transaction is executed again: one revision
-//! can exceed every limit of a request, and name a lease that is gone.
+//! The events are appended to the backup's history as versions. The transactions are not executed again, because a single revision can exceed every limit of a request, and can refer to a lease that no longer exists.
 
 use std::collections::BTreeMap;
 use std::io::{self, Cursor};
@@ -15,7 +14,7 @@ use crate::types::Lease;
 
 /// The events that follow a backup. They can be read several times.
 pub trait Changes: Send + 'static {
-    /// Begins again with the first event.
+    /// Restarts at the first event.
     fn rewind(&mut self) -> io::Result<()>;
 
     /// Returns the next events, or `None` after the last.
@@ -42,13 +41,13 @@ impl Changes for Cursor<Vec<KeyValue>> {
     }
 }
 
-/// The parts of a base, with the leases and events of a log among them.
+/// Reads a base backup and the log after it as one sequence of snapshot parts: the header, the log's leases, the rest of the backup, the log's events, and the footer.
 pub(super) struct Replay {
     base: Box<dyn PartReader + Send>,
     changes: Box<dyn Changes>,
-    /// Later versions are left out.
+    /// The revision to restore. Later versions are left out.
     revision: u64,
-    /// The leases of the log, by id. They replace those of the base.
+    /// The leases that keys from the log use, sorted by id. They replace the backup's leases with the same id.
     leases: Vec<Lease>,
     next: Stage,
 }
@@ -56,7 +55,7 @@ pub(super) struct Replay {
 #[derive(Clone, Copy)]
 enum Stage {
     Header,
-    /// The number of a part.
+    /// Returns the chunk of the log's leases with this index.
     Leases(usize),
     Base,
     Log,
@@ -78,25 +77,39 @@ impl Replay {
         }
     }
 
-    /// Adds the leases of the live keys that follow the first `covered` versions. A lease whose
-    /// TTL is unknown gets the shortest. Returns the number of all leases.
+    /// Creates the leases of the live keys that were written after the first `covered` versions, for which the base backup's own leases are valid. `ttls` has the TTLs that the log recorded.
+    ///
+    /// Returns the total number of leases, including those of the backup.
     pub(super) fn add_leases(
         &mut self,
         keys: &LiveKeys,
         covered: u64,
         ttls: &BTreeMap<i64, u64>,
     ) -> usize {
-        let [least, most] = [Lease::MIN_TTL_S, Lease::MAX_TTL_S].map(i64::cast_unsigned);
+        let [min_ttl_s, max_ttl_s] = [Lease::MIN_TTL_S, Lease::MAX_TTL_S].map(i64::cast_unsigned);
         let mut leases = BTreeMap::new();
         let mut count = keys.leases.len();
+
         for key in keys.iter().filter(|key| key.lease != 0 && key.position > covered) {
-            let ttl_s = ttls.get(&key.lease).copied().unwrap_or(0);
-            let is_new = keys.is_orphan(key);
-            if ttl_s > 0 || is_new {
-                let lease = Lease { id: key.lease, ttl_s: ttl_s.clamp(least, most), left_ms: None };
-                count += usize::from(leases.insert(lease.id, lease).is_none() && is_new);
+            // Several keys can share a lease.
+            if leases.contains_key(&key.lease) {
+                continue;
+            }
+
+            // If the log has no TTL, keep the backup's lease. If the backup lacks the lease too, it gets the minimum TTL.
+            let logged_ttl_s = ttls.get(&key.lease).copied().unwrap_or(0);
+            let is_in_base = !keys.is_orphan(key);
+            if logged_ttl_s == 0 && is_in_base {
+                continue;
+            }
+
+            let ttl_s = logged_ttl_s.clamp(min_ttl_s, max_ttl_s);
+            leases.insert(key.lease, Lease { id: key.lease, ttl_s, left_ms: None });
+            if !is_in_base {
+                count += 1;
             }
         }
+
         self.leases = leases.into_values().collect();
         count
     }
@@ -116,8 +129,8 @@ impl PartReader for Replay {
     fn next_part(&mut self) -> Result<Option<SnapshotPart>, Error> {
         use SnapshotPart::{Footer, Items, Leases};
         loop {
-            let mut part;
-            (part, self.next) = match self.next {
+            // A stage that has no part to return yields `None`, and the loop continues.
+            let (mut part, next_stage) = match self.next {
                 Stage::Header => (self.base.next_part()?, Stage::Leases(0)),
                 Stage::Leases(number) => match self.leases.chunks(PART_LEASES).nth(number) {
                     Some(leases) => (Some(Leases(leases.to_vec())), Stage::Leases(number + 1)),
@@ -125,10 +138,12 @@ impl PartReader for Replay {
                 },
                 Stage::Base => match self.base.next_part()? {
                     Some(Leases(mut leases)) => {
+                        // Drop the leases that the log has replaced.
                         let find = |id| self.leases.binary_search_by_key(&id, |it| it.id);
                         leases.retain(|lease| find(lease.id).is_err());
                         (Some(Leases(leases)), Stage::Base)
                     }
+                    // The footer must follow the log's events. The backup is still read to its end, which verifies it.
                     Some(Footer) => (None, Stage::Base),
                     Some(part) => (Some(part), Stage::Base),
                     None => (None, Stage::Log),
@@ -139,6 +154,8 @@ impl PartReader for Replay {
                 },
                 Stage::End => return Ok(None),
             };
+            self.next = next_stage;
+
             if let Some(Items(items)) = &mut part {
                 items.retain(|item| item.mod_revision.cast_unsigned() <= self.revision);
             }

@@ -1,12 +1,11 @@
-//! Executes a plan: returns the parts of a source, compacted to the plan's first revision F.
+//! Executes a restore plan: returns the snapshot parts of a source, compacted to the plan's first revision F.
 //!
 //! ```text
 //!   one pass up to F   finds the version of each key that is live at F
 //!   the last pass      returns those, and all changes from F on
 //! ```
 //!
-//! A store takes the versions from before F for live keys and never trims them, so earlier deletes and
-//! overwritten versions must not reach it.
+//! A store assumes that each loaded version from before F is a live key, and never trims it. So deletes and overwritten versions from before F must be filtered out here.
 
 use super::error::Error;
 use super::limits::fits;
@@ -18,18 +17,18 @@ use crate::storage::SnapshotPart;
 use crate::store::Store;
 use crate::types::{Format, HistoryStart, Revision};
 
-/// The parts of a snapshot, from its header to its footer. An error may still follow the footer.
+/// An iterator over the parts of a snapshot, from its header to its footer. The caller must read it to the end, because an error may still follow the footer.
 pub type Parts = Box<dyn Iterator<Item = Result<SnapshotPart, Error>> + Send>;
 
 struct Selection {
     source: Box<dyn PartReader + Send>,
     plan: Plan,
-    /// The positions of the versions that are live at F and have not come yet, last first.
+    /// The positions in the source of the versions that are live at the plan's first revision and were not read yet. They are in descending order, so the next one is last.
     live: Vec<u64>,
     position: u64,
 }
 
-/// Returns the parts that a plan keeps. `progress` gets the bytes that were read.
+/// Returns the parts that a plan keeps. Calls `progress` with the number of bytes read so far.
 pub(super) fn select(
     mut source: Box<dyn PartReader + Send>,
     plan: Plan,
@@ -56,7 +55,7 @@ impl Selection {
             match &mut part {
                 SnapshotPart::Header { meta, compacted, keys, .. } => {
                     let start = HistoryStart { format, revision: Revision(first) };
-                    // The first format is always compacted to its revision.
+                    // The first store format has no history, so its header has no separate compacted revision.
                     *compacted = (format > Format::FIRST).then_some(start);
                     meta.revision = Revision(last);
                     *keys = self.plan.keys.unwrap_or(*keys);
@@ -74,6 +73,7 @@ impl Selection {
         Ok(None)
     }
 
+    /// Removes the versions that the plan does not keep. Fails if a version contradicts the earlier scan, which means that the file has changed since.
     fn compact(&mut self, items: &mut Vec<KeyValue>) -> Result<(), Error> {
         let Plan { first, last, keeps_oversized, .. } = self.plan;
         let mut is_as_surveyed = true;
@@ -81,6 +81,7 @@ impl Selection {
             self.position += 1;
             let revision = item.mod_revision.cast_unsigned();
             let is_live = self.live.pop_if(|next| *next == self.position).is_some();
+
             let is_allowed = keeps_oversized || fits(item);
             is_as_surveyed &= revision <= last && (is_allowed || revision <= first);
             is_allowed && (is_live || revision >= first)

@@ -1,4 +1,4 @@
-//! Defines what all sources of a restore have in common.
+//! Defines the traits and summary types that all sources of a restore share: files of mökv, files of etcd, and archives.
 
 use std::fmt;
 
@@ -10,40 +10,40 @@ use crate::storage::SnapshotPart;
 
 /// The number of bytes that are read or encoded at once.
 pub(super) const PIECE_BYTES: u64 = 1 << 20;
-/// The most leases of one part.
+/// The maximum number of leases in one snapshot part.
 pub(super) const PART_LEASES: usize = 8 << 10;
 
-/// Gets the name of a stage, the bytes that it has read, and the size of the file.
+/// A progress callback. Its arguments are the name of the current stage, the bytes read so far, and the total bytes.
 pub trait Progress: Fn(&'static str, u64, u64) + Send + 'static {}
 impl<F: Fn(&'static str, u64, u64) + Send + 'static> Progress for F {}
 
 /// The file format of a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// A snapshot as members store it.
+    /// mökv's format: a snapshot as its members store it on disk.
     Mokv,
-    /// A bbolt database.
+    /// etcd's format: a bbolt database.
     Etcd,
 }
 
-/// A source whose parts can be read several times.
+/// A backup that can be read as a sequence of snapshot parts, in several passes.
 pub(super) trait PartReader {
-    /// Begins a pass, with the header.
+    /// Begins a new pass, whose first part is the header.
     fn rewind(&mut self) -> Result<(), Error>;
 
-    /// Returns the next part. The pass ends with `None`, after the footer; only then is it verified.
+    /// Returns the next part, or `None` after the footer. The data of a pass is only verified once `None` was returned.
     fn next_part(&mut self) -> Result<Option<SnapshotPart>, Error>;
 
     /// Returns the number of bytes that this pass has read.
     fn read_bytes(&self) -> u64;
 }
 
-/// The facts about a backup that need little memory to find.
+/// The properties of a backup that can be found in little memory, without a table of its keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Inspected {
     /// The revision of the last change.
     pub revision: u64,
-    /// The first revision at which the backup has all keys.
+    /// The oldest revision that can be read from the backup.
     pub compacted: u64,
     /// The format of the file.
     pub kind: Kind,
@@ -60,7 +60,7 @@ pub struct Summary {
     pub versions: u64,
     /// The size of the file without its SHA-256.
     pub bytes: u64,
-    /// The cluster that it was taken from, or `etcd`, whose snapshots name none.
+    /// The id of the cluster that the backup was taken from, or `etcd` for a snapshot of etcd, which has no cluster id.
     pub cluster: String,
     /// The contents of a snapshot of etcd.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -70,7 +70,7 @@ pub struct Summary {
 /// The contents of a file of etcd.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Contents {
-    /// The number of present keys.
+    /// The number of live keys.
     pub keys: u64,
     /// The number of leases.
     pub leases: u64,

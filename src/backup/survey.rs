@@ -1,6 +1,6 @@
-//! Measures a source: its live keys, its history, and the memory that they need in a store.
+//! Scans a backup to measure its live keys, its history, and the memory that both need in a store. A restore is planned from these statistics.
 //!
-//! A survey replays the versions without their values, so it needs memory for each live key.
+//! A scan replays the versions without keeping their values, so it needs memory only for the name of each live key.
 
 use hashbrown::HashTable;
 
@@ -12,60 +12,62 @@ use crate::storage::SnapshotPart;
 use crate::store::{StateHash, Version};
 use crate::types::Format;
 
-/// The memory of a key in [`LiveKeys`], beside its bytes, while the table grows.
+/// The memory that a key takes in [`LiveKeys`], not counting its name. It includes the extra space while the table grows.
 const SURVEYED_KEY_BYTES: usize = 160;
 /// The memory of a key in the indexes of a store.
 const INDEXED_KEY_BYTES: usize = 24;
-/// The memory of a version in a store's history, beside its own.
+/// The memory that a store's history needs for each version, in addition to the version itself.
 const EVENT_BYTES: usize = 24;
-/// The size of the history is known to this many bytes.
+/// The minimum growth of the history between two checkpoints, and so the precision with which a restore trims the history.
 const MARK_BYTES: usize = 16 << 10;
 
-/// The facts about a source from which a restore is planned.
+/// The results of scanning a backup, from which its restore is planned.
 #[derive(Default)]
 pub(super) struct Survey {
     /// The store format of the file, or `None` for a file of etcd.
     pub(super) format: Option<Format>,
-    /// The source is a point in time of an archive.
+    /// True if the source is a base backup plus the replayed log of an archive.
     pub(super) is_replayed: bool,
     pub(super) is_auth_enabled: bool,
-    /// The reason why a store cannot hold the users and roles.
+    /// The reason why mökv's store cannot hold the users and roles, if it cannot.
     pub(super) auth_excess: Option<String>,
-    /// The first revision at which the source has all keys, and its last one.
+    /// The oldest revision that can be read from the source.
     pub(super) compacted: u64,
+    /// The last revision of the source.
     pub(super) revision: u64,
-    /// The revision of the last bump, if a file of etcd shows one.
+    /// The revision of the last revision bump, if this is a file of etcd that records one.
     pub(super) bumped_to: Option<u64>,
-    /// `etcdutl` has just bumped the file: no etcd has served it since.
+    /// True if `etcdutl` has bumped the file's revision, and no etcd has run on it since.
     pub(super) is_newly_bumped: bool,
     pub(super) leases: usize,
     pub(super) has_quotas: bool,
     pub(super) sizes: Sizes,
 }
 
-/// The measurements of all versions.
+/// Statistics over all versions in a backup.
 #[derive(Default)]
 pub(super) struct Sizes {
-    /// The number of live keys. An [estimate](Sizes::estimate) has none.
+    /// The number of live keys, or `None` if the statistics are only an [estimate](Sizes::estimate).
     pub(super) keys: Option<usize>,
     pub(super) versions: u64,
+    /// The sum of the hashes of all versions that a store can hold.
     pub(super) hash: StateHash,
     /// The memory of the live keys in a store.
     pub(super) live_bytes: usize,
     pub(super) max_value_bytes: usize,
     pub(super) oversized: OversizedKeys,
-    /// The history begins here: earlier revisions are compacted, or have an oversized version that is no
-    /// longer live.
+    /// The oldest revision that a store can keep. Earlier revisions are compacted, or need an oversized version that was later overwritten or deleted.
     first: u64,
-    /// The greatest revision so far.
+    /// The greatest revision that was scanned so far.
     last: u64,
+    /// The memory that the history after `first` needs in a store, in addition to the live keys.
     history_bytes: usize,
-    /// Some revisions, and the history up to each.
+    /// Samples of a revision and the value of `history_bytes` after it. They show how much memory a compaction to that revision saves.
     marks: Vec<(u64, usize)>,
 }
 
 impl Sizes {
-    /// Reads a whole source with a table of up to `max_table_bytes`. `progress` gets the bytes that were read.
+    /// Scans a whole source. Fails if the table of live keys exceeds `max_table_bytes`. Calls `progress` with the number of bytes read so far.
     pub(super) fn measure(
         source: &mut dyn PartReader,
         compacted: u64,
@@ -74,6 +76,7 @@ impl Sizes {
     ) -> Result<(Sizes, LiveKeys), Error> {
         let mut sizes = Sizes { first: compacted, last: compacted, ..Sizes::default() };
         let mut keys = LiveKeys::default();
+
         source.rewind()?;
         while let Some(part) = source.next_part()? {
             match part {
@@ -81,78 +84,95 @@ impl Sizes {
                 SnapshotPart::Leases(part) => keys.leases.extend(part.iter().map(|it| it.id)),
                 _ => {}
             }
+
             if keys.table_bytes > max_table_bytes {
                 return Err(Error::beyond_memory("keys", max_table_bytes));
             }
             progress(source.read_bytes());
         }
+
         keys.leases.sort_unstable();
         sizes.keys = Some(keys.table.len());
         sizes.live_bytes = keys.iter().map(|it| it.memory_bytes + INDEXED_KEY_BYTES).sum();
         Ok((sizes, keys))
     }
 
-    /// Adds a version as if it were live. That gives an upper bound for keys and history, without a table.
+    /// Adds a version as if it were a live key. This gives an upper bound for the memory of keys and history, without a table of keys.
     pub(super) fn estimate(&mut self, item: &KeyValue) {
         let allocated_bytes = (item.key.len() + item.value.len() + 64) * 5 / 4;
         self.live_bytes += allocated_bytes + INDEXED_KEY_BYTES + EVENT_BYTES;
     }
 
+    /// Adds the next version to the statistics, and applies it to `keys`.
     fn add(&mut self, item: &KeyValue, keys: &mut LiveKeys) {
         let revision = item.mod_revision.cast_unsigned();
+
+        // At the start of a new revision, record a checkpoint if the history has grown enough since the last one.
         if revision > self.last {
             if self.history_bytes >= self.marks.last().map_or(0, |mark| mark.1) + MARK_BYTES {
                 self.marks.push((self.last, self.history_bytes));
             }
             self.last = revision;
         }
+
+        // Measure the version as a store would hold it. An oversized version cannot be stored, so it has no size and no hash.
         let version = fits(item).then(|| Version::from(item));
         let memory_bytes = version.as_ref().map_or(0, Version::memory_bytes);
         let state = version.iter().map(Version::state_hash).sum();
+
+        // Update the totals over all versions.
         self.hash = self.hash.plus(state);
         self.versions += 1;
         self.max_value_bytes = self.max_value_bytes.max(item.value.len());
         self.oversized.add(item);
+
         let is_delete = item.version == 0;
         let replaced_bytes = keys.add(item, memory_bytes, state);
-        if replaced_bytes == Some(0) || is_delete && version.is_none() {
+
+        // A store cannot hold an oversized version, so the history can only begin once that version is gone.
+        let replaces_oversized = replaced_bytes == Some(0);
+        let deletes_oversized_key = is_delete && version.is_none();
+        if replaces_oversized || deletes_oversized_key {
             self.first = self.first.max(revision);
         } else if revision > self.first {
-            let own_bytes = EVENT_BYTES + if is_delete { memory_bytes } else { 0 };
-            self.history_bytes += own_bytes + replaced_bytes.unwrap_or(0);
+            // The history keeps the event, the replaced version and, for a delete, the tombstone. A put's own memory is counted later: as a live key, or when it is replaced.
+            let tombstone_bytes = if is_delete { memory_bytes } else { 0 };
+            self.history_bytes += EVENT_BYTES + tombstone_bytes + replaced_bytes.unwrap_or(0);
         }
     }
 
-    /// Returns the first revision from which on a store holds the history in `max_bytes`, beside the keys.
+    /// Returns the oldest revision that a store can keep if its live keys and its history must fit into `max_bytes` together.
     pub(super) fn first_within(&self, max_bytes: usize) -> u64 {
         let excess = self.history_bytes.saturating_sub(max_bytes.saturating_sub(self.live_bytes));
+
+        // Find the first checkpoint at which a compaction frees the excess. If there is none, keep no history.
         let mark = [(0, 0)].iter().chain(&self.marks).find(|(_, bytes)| *bytes >= excess);
         mark.map_or(self.last, |it| it.0).max(self.first)
     }
 }
 
-/// The keys that have a value after some versions.
+/// The keys that exist after the versions that were scanned so far.
 #[derive(Default)]
 pub(super) struct LiveKeys {
     table: HashTable<LiveKey>,
     table_bytes: usize,
     versions: u64,
-    /// The ids of the source's leases, in order.
+    /// The ids of the source's leases, sorted.
     pub(super) leases: Vec<i64>,
 }
 
 pub(super) struct LiveKey {
     pub(super) key: Box<[u8]>,
-    /// The number of its version in the source, from 1.
+    /// The position of the key's current version among all versions of the source, starting at 1.
     pub(super) position: u64,
     pub(super) lease: i64,
     pub(super) state: StateHash,
-    /// The memory in a store, or 0 if the version is oversized.
+    /// The memory that the version takes in a store, or 0 if it is oversized.
     memory_bytes: usize,
 }
 
 impl LiveKeys {
-    /// Reads a source up to a revision.
+    /// Returns the keys that exist at `revision`, by reading the source up to there.
     pub(super) fn at(source: &mut dyn PartReader, revision: u64) -> Result<LiveKeys, Error> {
         let mut keys = LiveKeys::default();
         source.rewind()?;
@@ -168,15 +188,21 @@ impl LiveKeys {
         Ok(keys)
     }
 
-    /// Adds the next version. Returns the memory of the one that it replaces.
+    /// Applies the next put or delete. Returns the memory of the version that it replaces, or `None` if the key did not exist.
     fn add(&mut self, item: &KeyValue, memory_bytes: usize, state: StateHash) -> Option<usize> {
         let hashed = hash(&item.key);
         let entry_bytes = item.key.len() + SURVEYED_KEY_BYTES;
+
+        // Remove the previous version, and keep its allocated name for reuse.
         let old = self.table.find_entry(hashed, |it| *it.key == *item.key).ok();
         let (key, old_bytes) =
             old.map(|it| it.remove().0).map(|it| (it.key, it.memory_bytes)).unzip();
-        self.table_bytes -= if key.is_some() { entry_bytes } else { 0 };
+        if key.is_some() {
+            self.table_bytes -= entry_bytes;
+        }
+
         self.versions += 1;
+
         if item.version != 0 {
             let key = key.unwrap_or_else(|| item.key[..].into());
             let new =
@@ -192,7 +218,7 @@ impl LiveKeys {
         self.table.iter()
     }
 
-    /// Returns true if a key names a lease that the source lacks.
+    /// Returns true if a key is attached to a lease that the source does not contain.
     pub(super) fn is_orphan(&self, key: &LiveKey) -> bool {
         key.lease != 0 && self.leases.binary_search(&key.lease).is_err()
     }

@@ -1,4 +1,4 @@
-//! Pins the outcome of a restore for each kind of source, from real bytes to a store.
+//! Tests the outcome of a restore for each kind of source, from the bytes of a file to a loaded store.
 
 use std::collections::BTreeMap;
 use std::io::Cursor;
@@ -14,13 +14,13 @@ use crate::types::{
 
 const LEASE: Lease = Lease { id: 7, ttl_s: 600, left_ms: Some(20_000) };
 
-/// The number of last versions that are in an archive's log, or `None` for a file.
+/// The number of trailing versions that come from an archive's log, or `None` if the source is a plain file.
 type Logged = Option<usize>;
 const FILE_BASE_LOG: [Logged; 3] = [None, Some(0), Some(2)];
 
 fn quiet(_: &'static str, _: u64, _: u64) {}
 
-/// Returns a history from revision 2 on, of keys and the sizes of their values. Size 0 is a delete.
+/// Returns a history that starts at revision 2, given the key and the value size of each write. Size 0 is a delete.
 fn history(writes: &[(&str, usize)]) -> Vec<KeyValue> {
     let version = |(mod_revision, (key, bytes)): (i64, &(&str, usize))| KeyValue {
         key: key.to_string().into(),
@@ -58,7 +58,7 @@ fn replay(base: Backup, log: &[KeyValue], ttls: &[(i64, u64)]) -> Backup {
     base.replay(Cursor::new(log.to_vec()), revision, &ttls, &quiet).expect("it is intact")
 }
 
-/// Returns a source with [`LEASE`], during an upgrade from store format 3.
+/// Returns a source that contains [`LEASE`], and was saved during an upgrade from store format 3.
 fn source(kind: Kind, logged: Logged, items: &[KeyValue]) -> Backup {
     let (base, log) = items.split_at(items.len() - logged.unwrap_or(0));
     let base = open(file(kind, 3, SnapshotPart::Leases(vec![LEASE]), base));
@@ -203,7 +203,7 @@ fn a_watch_may_start_at_a_bumped_revision_also_after_a_backup_in_either_format()
         let mut store = store_of(backup);
         assert_eq!((store.len(), store.first_event().0, store.revision().0), (1, 500, 500));
 
-        // That revision has no deletes to give up.
+        // The bumped revision has no deletes, so a watch can still start there after a compaction to it.
         store.replay(Command::Compact(store.revision()));
         store.forget_deletes();
         assert_eq!((store.compacted().0, store.first_event().0), (500, 500));
@@ -271,7 +271,7 @@ fn frozen_databases_share_an_origin_however_far_their_compaction_has_come() {
     assert_ne!(origin(&[2, 3, 5], false, 7, 2), compacted);
 }
 
-/// Lists a backup at a revision. Returns the keys with their seconds, and the number of pages.
+/// Lists a backup at a revision. Returns each key with the seconds left on its lease, and the number of pages.
 fn listed(
     backup: &mut Backup,
     revision: u64,

@@ -1,38 +1,37 @@
-//! Decides what an undo does with each key.
+//! Plans `mokv undo`: decides for each key how to revert the changes in a range of revisions.
 //!
 //! ```text
 //!               base                  until                  now
-//!   revisions ───┼───── the mistake ────┼──── later writes ───┼──►
-//!             `before`               `left`               `present`
+//!   revisions ───┼───── undo range ─────┼──── later writes ───┼──►
+//!          prior version        version at the end     present version
 //! ```
 //!
-//! A key gets its version `before` again, unless it was written later. Without `until`, only deletes are
-//! the mistake. A key that is as it was needs no step, so a repeated undo does only what is left.
+//! A key gets its prior version back, unless it was written after the range. Without `until`, the range extends to the present, and only deletes are undone. A key that already equals its prior version needs no step, so a repeated undo does only the remaining work.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-/// The memory of a key in a survey and in its plan, beside its bytes and its value.
+/// The memory that a key takes in the scan and in the plan, not counting its name and its value.
 const KEY_OVERHEAD_BYTES: usize = 512;
 
 /// The revisions to undo.
 #[derive(Clone, Copy, Debug)]
 pub struct Mistake {
-    /// The last revision before the mistake.
+    /// The last revision before the range. Keys are reverted to their state at this revision.
     pub base: u64,
-    /// The last revision of the mistake.
+    /// The last revision to undo. With `None`, only deletes after `base` are undone.
     pub until: Option<u64>,
-    /// The timeline of an archive, to which these revisions belong.
+    /// The timeline to which these revisions belong, if they are read from an archive.
     pub timeline: Option<u32>,
 }
 
-/// The exceptions that the user allows.
+/// The options that make an undo revert keys that it would otherwise skip.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Policy {
-    /// Puts back the keys that were written after the mistake.
+    /// True to also revert the keys that were written after the undo range.
     pub overwrite: bool,
-    /// Puts back the keys whose lease has ended, without a lease.
+    /// True to also revert the keys whose lease has ended. They are written without a lease.
     pub drop_ended_leases: bool,
 }
 
@@ -49,23 +48,22 @@ pub struct Change<'a> {
     pub lease: i64,
 }
 
-/// The version of a key before the mistake.
+/// The version that a key had before the undo range.
 #[derive(Clone, Debug, Default)]
 pub struct Before {
-    /// Its value.
+    /// The value.
     pub value: Bytes,
     /// The revision that wrote it.
     pub revision: u64,
-    /// Its lease, or 0.
+    /// The id of the key's lease, or 0.
     pub lease: i64,
 }
 
-/// Collects the versions of the keys that a mistake may have changed. For each key, the source gives the
-/// changes of the mistake first, then the version before it, and then the present one.
+/// Collects the versions of the keys that may have changed in the undo range. For each key, the caller must first add the changes in the range, then the version before the range, and then the present version.
 pub struct Survey {
     /// The revisions to undo.
     pub mistake: Mistake,
-    /// The source has all changes of the mistake, so no other key needs an entry.
+    /// True if the caller adds every change in the range. Keys without such a change then need no entry.
     has_changes: bool,
     keys: BTreeMap<Bytes, Key>,
     bytes: usize,
@@ -75,7 +73,7 @@ pub struct Survey {
 #[derive(Default)]
 struct Key {
     before: Option<Before>,
-    /// The revision of the version that the mistake left, or 0 after a delete.
+    /// The revision of the key's version at the end of the undo range, or 0 if its last change there was a delete.
     left: u64,
     is_changed_later: bool,
     present: Option<Present>,
@@ -89,7 +87,7 @@ struct Present {
     has_old_value: bool,
 }
 
-/// The survey has outgrown its memory.
+/// The error for a scan that exceeds its memory limit.
 #[derive(Debug, thiserror::Error)]
 #[error("the keys need more than {} MiB of memory; undo a longer --prefix at a time", .0 >> 20)]
 pub struct TooLarge(usize);
@@ -101,36 +99,36 @@ pub enum Action {
     Create,
     /// Puts the earlier value back.
     Update,
-    /// Deletes a key that the mistake created.
+    /// Deletes a key that was created in the undo range.
     Delete,
-    /// Leaves a key that was written after the mistake.
+    /// Skips a key that was written after the undo range.
     SkipWritten,
-    /// Leaves a key whose lease has expired or was revoked.
+    /// Skips a key whose lease has expired or was revoked.
     SkipEnded,
 }
 
-/// A key that is not as it was before the mistake.
+/// The planned action for a key that differs from its state before the undo range.
 #[derive(Debug)]
 pub struct Step {
     /// The action for this key.
     pub action: Action,
-    /// Its name.
+    /// The name of the key.
     pub key: Bytes,
     /// The version to write, or `None` for a delete.
     pub before: Option<Before>,
-    /// The revision of the present version, or 0 without one.
+    /// The revision of the present version, or 0 if the key does not exist.
     pub expected: u64,
-    /// The write creates the key, or makes its value longer.
+    /// True if the write creates the key, or makes its value longer.
     pub grows: bool,
 }
 
 impl Survey {
-    /// Begins a survey. `has_changes` says whether the source shows the changes of the mistake.
+    /// Begins a scan. `has_changes` is true if the caller will add every change in the undo range.
     pub fn new(mistake: Mistake, has_changes: bool, limit_bytes: usize) -> Survey {
         Survey { mistake, has_changes, keys: BTreeMap::new(), bytes: 0, limit_bytes }
     }
 
-    /// Adds a change after the base.
+    /// Adds a change from after the base revision, either within the undo range or later.
     pub fn add_change(&mut self, change: Change<'_>) -> Result<(), TooLarge> {
         if self.mistake.until.is_none_or(|until| change.revision <= until) {
             self.entry(change.key)?.left = if change.value.is_none() { 0 } else { change.revision };
@@ -140,12 +138,12 @@ impl Survey {
         Ok(())
     }
 
-    /// Adds a version up to the base. It replaces an earlier one.
+    /// Adds a version from at or before the base revision. It replaces the one that was added for the key earlier.
     pub fn add_before(&mut self, version: Change<'_>) -> Result<(), TooLarge> {
         if !self.needs(version.key) {
             return Ok(());
         }
-        // A value that is not copied keeps the buffer of its whole response.
+        // Copy the value, because a slice would keep the buffer of its whole response allocated.
         let Change { revision, lease, .. } = version;
         let before =
             version.value.map(|it| Before { value: Bytes::copy_from_slice(it), revision, lease });
@@ -155,7 +153,7 @@ impl Survey {
         Ok(())
     }
 
-    /// Adds the latest version in the cluster. It replaces an earlier one.
+    /// Adds the key's current version in the cluster. It replaces the one that was added for the key earlier.
     pub fn add_present(&mut self, version: Change<'_>) -> Result<(), TooLarge> {
         if self.needs(version.key) {
             let key = self.entry(version.key)?;
@@ -169,44 +167,48 @@ impl Survey {
         Ok(())
     }
 
-    /// Returns true if the source shows that the mistake changed no key.
+    /// Returns true if it is known that no key changed in the undo range.
     pub fn is_empty(&self) -> bool {
         self.has_changes && self.keys.is_empty()
     }
 
-    /// Returns the first and the last key that the mistake changed, if the source shows them.
+    /// Returns the lowest and the highest key that changed in the undo range, if those changes are known.
     pub fn bounds(&self) -> Option<(&Bytes, &Bytes)> {
         self.keys.keys().next().zip(self.keys.keys().next_back()).filter(|_| self.has_changes)
     }
 
-    /// Returns the leases that the plan depends on.
+    /// Returns the leases of the versions that may be written back. The caller checks which of them have ended, for [`plan`](Self::plan).
     pub fn leases(&self) -> BTreeSet<i64> {
         let changed = self.keys.values().filter(|key| !key.is_as_before(false));
         changed.filter_map(|key| Some(key.before.as_ref()?.lease)).filter(|id| *id != 0).collect()
     }
 
-    /// Returns the steps in the order of their keys.
+    /// Returns the steps in the order of their keys. `ended` has the ids of the leases that no longer exist.
     pub fn plan(self, ended: &BTreeSet<i64>, policy: Policy) -> Vec<Step> {
         let step = |(name, key): (Bytes, Key)| {
             if key.is_as_before(key.before.as_ref().is_some_and(|it| ended.contains(&it.lease))) {
                 return None;
             }
+
             let expected = key.present.map_or(0, |present| present.revision);
             let is_written_later = match self.mistake.until {
                 None => key.present.is_some(),
-                // This also holds for a source from before a restore, whose revisions differ.
+                // Compare for equality, which also works if the changes come from before a restore, so that the cluster's revisions differ from theirs.
                 Some(_) if self.has_changes => key.is_changed_later || expected != key.left,
                 Some(until) => key.is_changed_later || expected > until,
             };
+
             let action = match (&key.before, key.present) {
                 _ if is_written_later && !policy.overwrite => Action::SkipWritten,
                 (None, _) => Action::Delete,
                 (Some(_), None) => Action::Create,
                 (Some(_), Some(_)) => Action::Update,
             };
+
             let grows = key.before.as_ref().is_some_and(|before| {
                 key.present.is_none_or(|present| before.value.len() > present.value_bytes)
             });
+
             let mut step = Step { action, key: name, before: key.before, expected, grows };
             step.note_ended(ended, policy);
             Some(step)
@@ -231,6 +233,7 @@ impl Survey {
 }
 
 impl Key {
+    /// Returns true if the key equals its version before the undo range. A different lease is ignored if the old one has ended.
     fn is_as_before(&self, has_lease_ended: bool) -> bool {
         match (&self.before, self.present) {
             (Some(before), Some(it)) => {
@@ -242,7 +245,7 @@ impl Key {
 }
 
 impl Action {
-    /// Returns whether the key changes.
+    /// Returns true if the action writes or deletes the key.
     pub fn is_write(self) -> bool {
         matches!(self, Action::Create | Action::Update | Action::Delete)
     }
@@ -254,7 +257,7 @@ impl Step {
         self.before.as_ref().map(|it| it.lease).filter(|id| *id != 0 && self.action.is_write())
     }
 
-    /// Skips the key or drops its lease, if that has ended.
+    /// If the write needs a lease in `ended`, skips the key, or removes the lease if the policy allows that.
     pub fn note_ended(&mut self, ended: &BTreeSet<i64>, policy: Policy) {
         if self.lease().is_some_and(|id| ended.contains(&id)) {
             match &mut self.before {
@@ -289,7 +292,7 @@ mod tests {
         }
     }
 
-    /// Returns the step for a key with this history. The base is 10.
+    /// Returns the step for a key with this history, for the base revision 10.
     fn step(history: &str, until: Option<u64>, has_changes: bool, policy: Policy) -> Option<Step> {
         let mut survey =
             Survey::new(Mistake { base: 10, until, timeline: None }, has_changes, usize::MAX);
@@ -304,7 +307,7 @@ mod tests {
 
     #[test]
     fn a_key_goes_back_unless_it_was_written_later() {
-        // history -> without `until`, until 20, the same from an older backup, until 20 and --overwrite
+        // Each row has a history and four expected actions: without `until`; with `until` 20; the same from an older backup, without the changes; and with `until` 20 and `--overwrite`.
         let skip = Some(SkipWritten);
         let ended = Some(SkipEnded);
         for (history, expected) in [

@@ -1,4 +1,4 @@
-//! Verifies a backup of either kind, and takes it through survey, plan and selection.
+//! Verifies a backup in either format, and restores it in three steps: scan the contents, plan what to keep, and select those parts.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Seek};
@@ -17,7 +17,7 @@ use crate::storage::SnapshotPart;
 use crate::store::StateHash;
 use crate::types::{Bump, Revision};
 
-/// A verified source of a restore.
+/// A backup whose checksums were verified, and which can be read again for a restore.
 pub struct Backup {
     /// The contents.
     pub summary: Summary,
@@ -25,20 +25,19 @@ pub struct Backup {
     pub warnings: Vec<String>,
     /// A hash of the contents.
     hash: u64,
-    /// A hash of all but the history, of which each member of etcd may have compacted another part.
+    /// A hash of the current state without the history. Members of one etcd cluster agree on it even if their compactions have progressed differently.
     live_hash: u64,
     source: Box<dyn PartReader + Send>,
     survey: Survey,
-    /// The most memory of a survey's keys. A backup of mökv is never refused for its size.
+    /// The memory limit for the table of keys during a scan. It is unlimited for a backup of mökv, which is never rejected for its size.
     max_table_bytes: usize,
 }
 
 impl Backup {
-    /// Reads a whole file. One of etcd may take `max_memory_bytes`, and with `skips_hash` needs no valid
-    /// SHA-256.
+    /// Reads and verifies a whole file. For a file of etcd, `max_memory_bytes` limits the memory, and `skips_hash` makes a missing or wrong SHA-256 a mere warning.
     ///
     /// # Errors
-    /// When the file is damaged, incomplete or no backup, or needs more memory.
+    /// When the file is corrupt, incomplete or not a backup, or needs more memory.
     pub fn open(
         mut file: impl Read + Seek + Send + 'static,
         skips_hash: bool,
@@ -49,6 +48,7 @@ impl Backup {
             let reader = etcd::Reader::open(file, skips_hash, max_memory_bytes, progress)?;
             return Backup::of_etcd(reader, max_memory_bytes, progress);
         }
+
         let mut source = Box::new(native::Reader::open(file)?);
         let (summary, hash, survey) =
             source.verify(|done, all| progress("verifying", done, all))?;
@@ -67,6 +67,7 @@ impl Backup {
         let compacted = compaction.revision();
         let progress = |done| progress("reading", done, bytes);
         let (sizes, keys) = Sizes::measure(&mut reader, compacted, max_table_bytes, progress)?;
+
         let orphans = keys.iter().filter(|it| keys.is_orphan(it)).map(|it| &it.key);
         warnings.extend(orphans.clone().min().map(|key| {
             format!(
@@ -75,16 +76,20 @@ impl Backup {
                 orphans.count()
             )
         }));
+
         let revision = reader.revision();
         let versions = sizes.versions;
         let leases = keys.leases.len();
-        // Unlike the hash of the file, this is the same after each restore by `etcdutl`.
+
+        // Hash the contents rather than the file, whose bytes differ after each restore by `etcdutl`.
         let numbers = [revision, compacted, auth_revision, contents.leases];
         let hash = numbers.iter().fold(sizes.hash.0, |hash, it| hash.rotate_left(16) ^ it);
-        // Enabling access control raises no revision.
+
+        // Include whether access control is on, because enabling it does not raise the auth revision.
         let numbers = numbers.into_iter().chain([contents.auth_enabled.into()]);
         let numbers = numbers.chain(keys.leases.iter().map(|id| id.cast_unsigned()));
         let live_hash = numbers.fold(keys.iter().map(|it| it.state).sum::<StateHash>().0, mix);
+
         let etcd = Some(Contents { keys: keys.iter().count() as u64, ..contents });
         let summary = Summary { revision, versions, bytes, cluster: "etcd".to_owned(), etcd };
         let survey = Survey {
@@ -102,8 +107,7 @@ impl Backup {
         Ok(Backup { summary, warnings, hash, live_hash, source, survey, max_table_bytes })
     }
 
-    /// Returns the state of an archive at `revision`: one in the history of this base, or the later one
-    /// that `changes` lead to. `ttls` has the time to live of the log's leases, as far as it is known.
+    /// Returns the state of an archive at `revision`. That revision is either in the history of this base backup, or is reached by applying `changes`. `ttls` has the known TTLs of the leases in the log.
     ///
     /// # Errors
     /// When the revision is compacted, a file cannot be read, or the keys need too much memory.
@@ -117,14 +121,17 @@ impl Backup {
         if revision < self.compacted() {
             return Err(Error::Compacted(revision));
         }
+
         let bytes = self.summary.bytes + changes.position().1;
         let mut source = Box::new(Replay::new(self.source, changes, revision));
         let progress = |done| progress("replaying", done, bytes);
         let (sizes, keys) =
             Sizes::measure(&mut *source, self.survey.compacted, self.max_table_bytes, progress)?;
-        // The base has the leases of its last revision only.
+
+        // The backup's leases are only valid for its last revision. For an earlier one, check the lease of every key.
         let covered = if revision < self.summary.revision { 0 } else { self.summary.versions };
         let leases = source.add_leases(&keys, covered, ttls);
+
         let keys = keys.iter().count() as u64;
         let etcd = self.summary.etcd.map(|it| Contents { keys, leases: leases as u64, ..it });
         Ok(Backup {
@@ -136,32 +143,30 @@ impl Backup {
         })
     }
 
-    /// Returns the id that all members share which restore this backup with the same least bump. It is never 0.
+    /// Returns an id that is equal on all members that restore this backup with the same minimum bump, so that only those form a cluster together. It is never 0.
     ///
-    /// The clock is no part of it, because members that are restored one after another must form one cluster.
+    /// The id does not depend on the clock, because members that are restored at different times must still form one cluster.
     #[must_use]
     pub fn origin(&self, target: &Target) -> u64 {
         self.hash.wrapping_add(target.bump.least).max(1)
     }
 
-    /// Returns the id that the frozen databases of one cluster share, if they have the same keys, leases, users
-    /// and members. It is never 0, and differs from the origin of a restore.
+    /// Returns an id that is equal for the frozen databases of one etcd cluster, if they have the same keys, leases, users and members. It is never 0, and differs from the id that [`origin`](Self::origin) returns.
     #[must_use]
     pub fn frozen_origin(&self, cluster: &etcd::StoredCluster) -> u64 {
         let members = cluster.members.iter().flat_map(|it| [it.id, it.is_learner.into()]);
         members.fold(self.live_hash, mix).max(1)
     }
 
-    /// Returns the first revision at which the backup has all keys.
+    /// Returns the oldest revision that can be read from the backup.
     #[must_use]
     pub fn compacted(&self) -> u64 {
         self.survey.compacted
     }
 
-    /// Returns the bump for a directory that `etcdutl` has restored, at the wall clock `unix_ms`.
+    /// Returns the revision bump for a data directory that `etcdutl` has restored, given the wall clock `unix_ms`.
     ///
-    /// An operator who has given `etcdutl` a bump wants revisions to rise. But the usual billion stays far below the
-    /// revision that an earlier restore or recovery took from the clock. Without a bump, the history stays.
+    /// An operator who passed a bump to `etcdutl` wants the revision to exceed all earlier ones. But the usual bump of a billion stays far below a revision that an earlier restore or recovery of mökv derived from the clock. So the revision is raised to the clock's. If `etcdutl` made no bump, the revision and the history are kept.
     #[must_use]
     pub fn bump_after_etcdutl(&self, unix_ms: u64) -> Bump {
         if !self.survey.is_newly_bumped {
@@ -188,7 +193,7 @@ impl Backup {
     /// When the target cannot hold the data, or the file cannot be read again.
     pub fn plan(&mut self, target: &Target) -> Result<Plan, Error> {
         let Survey { sizes, compacted, .. } = &mut self.survey;
-        // An estimate that fits gives the same plan, without a pass and a table of all keys.
+        // If even the estimated upper bound fits, exact sizes would give the same plan. That saves a pass and a table of all keys.
         if sizes.keys.is_none() && sizes.live_bytes > target.share_bytes() {
             *sizes = Sizes::measure(&mut *self.source, *compacted, self.max_table_bytes, |_| {})?.0;
         }
@@ -237,7 +242,7 @@ impl Backup {
         }))
     }
 
-    /// Returns true for a point in time of an archive, whose log shows no renewal of a lease.
+    /// Returns true if the state was replayed from an archive's log, which does not record lease renewals.
     pub(super) fn is_replayed(&self) -> bool {
         self.survey.is_replayed
     }
@@ -250,7 +255,7 @@ fn mix(hash: u64, number: u64) -> u64 {
 /// Verifies a backup without a table of its keys.
 ///
 /// # Errors
-/// When the file is damaged, incomplete or no backup.
+/// When the file is corrupt, incomplete or not a backup.
 pub fn inspect(mut file: impl Read + Seek) -> Result<Inspected, Error> {
     if kind_of(&mut file) == Kind::Etcd {
         return etcd::inspect(file);

@@ -15,10 +15,10 @@ use crate::storage::{SnapshotEncoder, SnapshotPart};
 use crate::store::{Page, Reader, Store, Version, messages};
 use crate::types::{ClusterId, HistoryStart, SnapshotMeta};
 
-/// The most bytes of the file in one message. Most clients refuse messages above 4 MiB.
+/// The maximum number of bytes of the file in one gRPC message. Most clients reject messages above 4 MiB.
 const MAX_BLOB_BYTES: usize = 1 << 20;
 
-/// Writes the backup of a store without a pause.
+/// Writes a backup of a store to `out` in one blocking call.
 ///
 /// # Errors
 /// When `out` fails.
@@ -44,7 +44,7 @@ pub fn save(
     }
 }
 
-/// Writes the parts of a restore for a target of this kind. For etcd, it holds all versions in memory.
+/// Writes snapshot parts as a backup file in the format `kind`. For etcd's format, all versions are held in memory.
 ///
 /// # Errors
 /// When the source or `out` fails.
@@ -53,7 +53,9 @@ pub fn write(mut parts: Parts, kind: Kind, out: &mut impl Write) -> Result<(), E
     else {
         unreachable!("a snapshot begins with its header");
     };
+
     let mut writer = Writer::new(Encoder::new(kind, cluster, &meta, compacted, keys));
+
     for part in parts {
         let mut page = Page::default();
         match part? {
@@ -73,9 +75,9 @@ pub fn write(mut parts: Parts, kind: Kind, out: &mut impl Write) -> Result<(), E
     Ok(())
 }
 
-/// The format of a backup.
+/// The encoder for one of the two backup formats.
 pub(crate) enum Encoder {
-    /// `None` after the footer.
+    /// Encodes mökv's format. It is `None` once the footer is written.
     Native(Option<Box<SnapshotEncoder>>),
     Etcd(Box<EtcdEncoder>),
 }
@@ -98,11 +100,11 @@ impl Encoder {
     }
 }
 
-/// Turns the pages of a view into the bytes of a backup.
+/// Turns the pages of a view of the store into the bytes of a backup.
 pub(crate) struct Writer {
     pub(crate) encoder: Encoder,
     pieces: VecDeque<Bytes>,
-    /// Covers the bytes that were taken. `None` once it is among the pieces.
+    /// The SHA-256 of the bytes that were taken so far. `None` once it is queued as the last chunk.
     digest: Option<digest::Context>,
 }
 
@@ -117,6 +119,7 @@ impl Writer {
             Encoder::Native(snapshot) => snapshot.as_mut().expect("no page follows the footer"),
             Encoder::Etcd(encoder) => return encoder.push(page),
         };
+
         let page = page.for_backup();
         self.pieces.extend(snapshot.push_leases(&page.leases));
         self.pieces.extend(page.auth.map(|part| snapshot.push_auth(&part)));
@@ -126,13 +129,14 @@ impl Writer {
         self.pieces.extend(page.claims.iter().map(|part| snapshot.push_claims(part)));
     }
 
-    /// Does about `max_bytes` of the work after the last page, once all bytes so far are taken. Returns
-    /// false if none was left.
+    /// Does about `max_bytes` of the encoding that remains after the last page. The caller must first take all queued bytes, so that the final SHA-256 covers them. Returns false once no work is left.
     pub(crate) fn finish_some(&mut self, max_bytes: usize) -> bool {
         let piece = match &mut self.encoder {
             Encoder::Native(snapshot) => snapshot.take().map(|it| it.finish()),
             Encoder::Etcd(encoder) => encoder.next(max_bytes),
         };
+
+        // The SHA-256 follows once the encoder has no more output.
         let hash = || Some(Bytes::copy_from_slice(self.digest.take()?.finish().as_ref()));
         let Some(piece) = piece.or_else(hash) else { return false };
         self.pieces.extend(Some(piece).filter(|piece| !piece.is_empty()));
@@ -149,7 +153,7 @@ impl Writer {
         Some(piece)
     }
 
-    /// Adds a page, and writes all bytes that follow from it.
+    /// Adds a page, and writes all bytes that are then available. After the last page, that is the rest of the file.
     fn write(&mut self, page: Page, out: &mut impl Write) -> io::Result<()> {
         let is_last = page.is_last;
         self.push(page);

@@ -1,21 +1,19 @@
 //! The three clocks of an archive.
 //!
-//! - The **wall clock** labels moments. It is the bucket's, or for a directory the archiver's.
+//! - The **wall clock** gives the times of restore points. It is the bucket's clock, or for a directory the archiver's.
 //! - The **monotonic clock** of a process measures pauses and the lag.
-//! - The **steady clock** is stored with each segment and base. An archiver continues it from the greatest
-//!   stored value by its monotonic clock, so it stands still while none runs, and no wrong date moves it.
-//!   An object expires only when both the steady clock and the wall clock have passed its retention.
+//! - The **uptime clock** advances only while an archiver runs. Each segment and base backup stores its reading, and an archiver continues from the greatest stored reading, using its monotonic clock. So a wrong date cannot move it. An object expires only when its retention has passed on both the uptime clock and the wall clock.
 
 /// The resolution of HTTP's `Date` header.
 const DATE_MS: i64 = 1000;
-/// The most time by which an expiry waits because the wall clock is ahead of the steady one.
+/// The upper limit of the safety margin by which an object must be past the cutoff on the uptime clock before it expires.
 const MAX_MARGIN_MS: u64 = 3600 * 1000;
 
-/// Returns true if the wall time and the steady time of an object are both before those of `horizon`.
+/// Returns true if an object is older than `horizon` on both clocks. Each argument is `[wall clock, uptime clock]`.
 ///
-/// An archiver that starts beside another lacks the time since the last segment, so its steady times look too
-/// old to that other. The wall clock covers this error, and a margin does where the wall clock may be wrong.
+/// An archiver that starts while another is running misses the time since the last stored segment, so the other archiver overestimates the age of its objects on the uptime clock. The wall clock normally prevents an early expiry then. Since the wall clock may be wrong too, the uptime clock must be past the cutoff by a margin: half of the excess on the wall clock, and at most an hour.
 pub(super) fn is_before(object: [u64; 2], horizon: [u64; 2]) -> bool {
+    // How far the object is past the cutoff on each clock, or `None` if it is not past it.
     let [wall_ms, steady_ms] = [0, 1].map(|at| horizon[at].checked_sub(object[at]));
     wall_ms.is_some_and(|wall_ms| steady_ms >= Some(MAX_MARGIN_MS.min(wall_ms / 2)))
 }
@@ -29,12 +27,12 @@ pub struct Now {
     pub mono_ms: u64,
 }
 
-/// The steady clock, as its distance from the monotonic one. `None` until it is set.
+/// The clock that advances only while an archiver runs, kept as its offset from the monotonic clock. `None` until it is set.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Steady(Option<i64>);
 
 impl Steady {
-    /// Advances the clock to a stored value, if that is later.
+    /// Advances the clock to a stored reading, unless it is already past that.
     pub(super) fn reach(&mut self, now: Now, steady_ms: u64) {
         self.0 = self.0.max(Some(steady_ms.cast_signed() - now.mono_ms.cast_signed()));
     }
@@ -48,21 +46,23 @@ impl Steady {
 /// Estimates the clock of a server from the dates in its responses.
 #[derive(Debug, Default)]
 pub struct RemoteClock {
-    /// The bounds of the server's clock less the monotonic one.
+    /// The lower and upper bound of the server's clock minus the local monotonic clock.
     offsets: Option<(i64, i64)>,
 }
 
 impl RemoteClock {
-    /// Takes the date of a response, and the monotonic times of the request's start and end.
+    /// Narrows the estimate by the `Date` header of a response, given the monotonic times at which the request began and ended.
     pub fn observe(&mut self, date_ms: i64, sent_ms: u64, answered_ms: u64) {
         let low = date_ms - answered_ms.cast_signed();
         let high = low.max(date_ms + DATE_MS - sent_ms.cast_signed());
+
+        // Earlier bounds that contradict this response are discarded, since the server's clock must have been set.
         let known = self.offsets.filter(|it| it.0 <= high + DATE_MS && low <= it.1 + DATE_MS);
         let (least, most) = known.unwrap_or((low, high));
         self.offsets = Some((least.clamp(low, high), most.clamp(low, high)));
     }
 
-    /// Returns the server's time. The local clock is finer, so it counts while it agrees.
+    /// Returns the server's time. The local wall clock has a finer resolution, so it is used as long as it agrees with the estimate.
     #[must_use]
     pub fn wall_ms(&self, local: Now) -> u64 {
         let offset = local.wall_ms.cast_signed() - local.mono_ms.cast_signed();

@@ -1,4 +1,4 @@
-//! Holds the events of a revision as a watch encodes them. Decoded, a large delete needs five times the memory.
+//! Holds the events of a revision in the protobuf encoding of the watch response. They stay encoded, because a large delete needs five times the memory once it is decoded.
 
 use std::collections::BTreeMap;
 
@@ -12,29 +12,29 @@ use crate::proto::mvccpb::{Event, KeyValue};
 /// The number of the field `WatchResponse.events`.
 const FIELD: u32 = 11;
 
-/// A `WatchResponse`, or some of its fields.
+/// An encoded `WatchResponse`, or a run of its fields.
 #[derive(Clone, Debug, Default)]
 pub struct Events(pub Bytes);
 
-/// Identifies a revision, also after a compaction at it. A sum is 0 if it has no terms.
+/// A fingerprint of a revision's events, which still matches after a compaction at that revision. Each sum is 0 only if it covers no event.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub(super) struct Digest {
     /// The sum of the checksums of the puts that are the last event of their key.
     #[prost(uint64, tag = "1")]
     puts: u64,
-    /// The same for all deletes.
+    /// The sum of the checksums of all deletes.
     #[prost(uint64, tag = "2")]
     deletes: u64,
 }
 
 impl Digest {
-    /// Returns true if `resent` is this revision. etcd 3.4 drops the deletes of the compacted revision.
+    /// Returns true if `resent` is the digest of the same revision. Deletes are only compared if there are no puts, because etcd 3.4 drops the deletes of the compacted revision.
     pub(super) fn matches(self, resent: Digest) -> bool {
         self.puts == resent.puts && (self.puts > 0 || self.deletes == resent.deletes)
     }
 }
 
-/// Returns the next event as a version, where 0 is a delete. Consumes nothing of a malformed field.
+/// Removes the next event from `bytes`, and returns it as a `KeyValue`, with version 0 for a delete. Returns `None` at the end or at a malformed field, which is not consumed.
 fn take(bytes: &mut Bytes) -> Option<KeyValue> {
     let mut rest = bytes.clone();
     while rest.has_remaining() {
@@ -45,6 +45,7 @@ fn take(bytes: &mut Bytes) -> Option<KeyValue> {
             bytes.clone_from(&rest);
             continue;
         }
+
         let mut event = Event::default();
         message::merge(kind, &mut event, &mut rest, context).ok()?;
         let is_put = event.r#type() == EventType::Put;
@@ -67,9 +68,9 @@ impl Events {
         std::iter::from_fn(move || take(&mut rest))
     }
 
-    /// Removes the first revision, and returns it without a copy. Returns `None` at the end, and at an
-    /// invalid event, which stays.
+    /// Removes the events of the first revision, and returns that revision with them, without copying. Returns `None` at the end. An invalid event also gives `None`, and nothing is removed then.
     pub fn take_revision(&mut self) -> Option<(u64, Events)> {
+        // Find the length of the fields that belong to the first revision.
         let mut rest = self.0.clone();
         let mut found = None;
         let mut len = 0;
@@ -78,17 +79,20 @@ impl Events {
                 len = rest.is_empty().then_some(self.0.len())?;
                 break;
             };
+
             let revision = *found.get_or_insert(event.mod_revision);
             if revision != event.mod_revision {
                 break;
             }
+
             let is_put = event.version > 0 && (1..=revision).contains(&event.create_revision);
             let is_delete = event.version == 0 && event.value.is_empty() && event.lease == 0;
             let is_valid = revision > 0 && !event.key.is_empty() && (is_put || is_delete);
             len = is_valid.then_some(self.0.len() - rest.len())?;
         }
+
         let mut events = self.0.split_to(len);
-        // The header of a response is no part of the history.
+        // Skip the fields before the first event, such as the response header, which are not part of the history.
         let mut rest = events.clone();
         while let Ok((field, kind)) = decode_key(&mut rest)
             && field != FIELD
@@ -96,6 +100,7 @@ impl Events {
         {
             events.clone_from(&rest);
         }
+
         Some((found?.cast_unsigned(), Events(events)))
     }
 

@@ -1,12 +1,8 @@
-//! Turns the events and probes of successive watches into segments, and notices when the source may have
-//! another history.
+//! Builds log segments from the events and probes of successive watches, and detects when the source cluster may no longer have the archived history. A probe is a linearizable read of the source's revision.
 //!
-//! Each watch resumes at the last revision that is held, not after it. Another event there shows another
-//! history. Also, a watch that begins exactly at the compacted revision may lack its deletes.
+//! Each watch resumes at the last revision that was received, not after it. If the source sends different events for that revision, its history has diverged. This also protects against a watch that begins exactly at the compacted revision, which may lack that revision's deletes: they are archived already.
 //!
-//! The same event proves the same history only together with an id that each history gets at random. An etcd
-//! that is rebuilt under its old flags keeps its id, so each watch of an etcd begins a new *lineage*, for
-//! which the appender writes a seam.
+//! Equal events prove an equal history only if each new or restored cluster gets a random id, as in mökv. An etcd that is rebuilt with its old flags keeps its id. So each watch of an etcd begins a new *lineage*: a series of watches that are known to follow one history. The appender records each new lineage as a reconnect point.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -14,71 +10,71 @@ use super::clock::Now;
 use super::events::Events;
 use super::segment::{Change, Content, Head, Position, Probe, Segment};
 
-/// The longest time without a stored probe. The archive of an idle source therefore looks up to this old, or
-/// half its retention if that is less.
+/// The maximum interval between two stored probes. The archive of an idle source therefore looks up to this old, or half its retention if that is less.
 pub(super) const PROBE_INTERVAL_MS: u64 = 30_000;
-/// The memory at which a segment is closed. One revision may exceed it.
+/// The size in memory at which a segment is closed. A single revision may exceed it.
 const FULL_BYTES: usize = 4 << 20;
-/// The memory of a change or a probe, beside its events.
+/// The memory that a change or a probe takes, not counting the events.
 const ITEM_BYTES: usize = 96;
-/// The longest wait for the revision at which a watch resumes. It never comes if it was compacted away.
+/// The timeout for a resumed watch to resend the last archived revision. That revision never arrives if a compaction has removed its events.
 const COMPARE_TIMEOUT_MS: u64 = 5000;
-/// The longest wait of a change for a probe after it.
+/// The maximum time for which a segment with a change stays open, so that it can include a probe from after that change.
 const PROBE_WAIT_MS: u64 = 500;
-/// The most probes that wait for their revision, or for their segment to be stored.
+/// The maximum number of probes that wait for the watch to reach their revision, and of those that wait for their segment to be stored.
 const MAX_PROBES: usize = 16 << 10;
-/// More revisions than any etcd commits in a millisecond.
+/// An upper bound for the revisions that any etcd commits in a millisecond.
 const MAX_REVISIONS_PER_MS: u64 = 100;
 
-/// The evidence that the source has another history than the timeline.
+/// The reason why the source cannot continue the timeline's history, worded to follow "the source".
 pub(super) type Fork = &'static str;
 
 pub(super) const DIFFERENT_EVENTS: Fork = "has other events at an archived revision";
 pub(super) const DIFFERENT_CLUSTER: Fork = "is another cluster";
 pub(super) const LOWER_REVISION: Fork = "has a lower revision than the archive";
 
-/// The answers of the source before a watch, on its connection.
+/// What the source cluster reported just before a watch, on the connection of that watch.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Source {
-    /// The id in the headers.
+    /// The cluster id in the response headers.
     pub cluster: u64,
     /// True if each new or restored cluster gets a random id, as in mökv.
     pub has_random_id: bool,
-    /// The revision, by a linearizable read.
+    /// The current revision, from a linearizable read.
     pub revision: u64,
 }
 
 #[derive(Default)]
 pub(super) struct Follower {
-    /// The head of the last closed segment, or `None` until a timeline has begun.
+    /// The header of the last closed segment, or `None` until a timeline has begun.
     previous: Option<Head>,
-    /// The last revision that is held.
+    /// The last revision that was received or is already archived.
     pub(super) last: u64,
-    /// True if the source cannot resume at `last`.
+    /// True if the source has compacted `last`, so that no watch can resume there.
     is_compacted: bool,
-    /// True until a revision has matched, if the timeline may not be continued otherwise.
+    /// True if the timeline may only be continued once the source has resent the last archived revision with the same events.
     needs_match: bool,
     source: Source,
-    /// The end of the wait for the revision at which the watch resumes.
+    /// The monotonic deadline for a new watch to resend the last archived revision. `None` while no comparison is pending.
     compare_until_ms: Option<u64>,
-    /// True once a source was taken for that of the timeline.
+    /// True once a source was accepted as the one that continues this timeline.
     pub(super) has_matched: bool,
-    /// Counts the watches that did not prove the history of the one before. Segments have it as their era.
+    /// A counter that rises with each watch that is not proven to follow the same history as the previous watch. Segments carry it in `Extent::era` until the appender assigns their real epoch.
     pub(super) lineage: u64,
 
-    /// The probes that are ahead of the watch, with the monotonic times of their sending.
+    /// The probes whose revision the watch has not delivered yet, each with the monotonic time at which it was sent.
     ahead: VecDeque<(Probe, u64)>,
     /// The first probe from this monotonic time on is stored, even if the source is idle.
     pub(super) probe_due_ms: u64,
-    /// For each held probe, the number of segments that must be stored for it, and its monotonic time.
+    /// The probes that do not count for the lag yet. Each entry has the number of segments that must be stored before the probe counts, and the monotonic time at which it was sent.
     pub(super) claims: VecDeque<(u64, u64)>,
 
     open: Content,
     open_bytes: usize,
-    /// The monotonic time from which the open segment should be closed, if it must be stored.
+    /// The monotonic time at which the open segment should be closed, or `None` if nothing in it needs storing yet.
     pub(super) close_due_ms: Option<u64>,
-    /// The closed segments, oldest first, and the number of all so far.
+    /// The closed segments that the appender has not taken yet, oldest first.
     pub(super) closed: VecDeque<Segment>,
+    /// The number of segments that were closed so far.
     count: u64,
 }
 
@@ -97,12 +93,14 @@ impl Follower {
         self.compare_until_ms.is_some()
     }
 
+    /// Handles a newly opened watch. Fails if the source evidently has another history, and records a hole if it has compacted revisions that are not archived.
     pub(super) fn opened(&mut self, now: Now, source: Source) -> Result<(), Fork> {
-        // Nothing else tells the bump of a restore from the writes of a cluster.
+        // A restored etcd keeps its id. If revisions cannot be compared, the only sign of a restore with a bump is a rise of the revision that is too fast for real writes.
         let is_bumped = |known: Head| {
             let unseen_ms = now.wall_ms.abs_diff(known.extent.current_ms) + PROBE_INTERVAL_MS;
             !source.has_random_id && source.revision - self.last > unseen_ms * MAX_REVISIONS_PER_MS
         };
+
         let has_hole = match self.previous {
             Some(known) if known.cluster != source.cluster => return Err(DIFFERENT_CLUSTER),
             Some(_) if source.revision < self.last => return Err(LOWER_REVISION),
@@ -112,16 +110,21 @@ impl Follower {
             Some(_) => self.is_compacted && source.revision > self.last,
             None => true,
         };
+
         let can_compare = !self.is_compacted && self.previous.is_some_and(|it| it.digest.is_some());
         self.source = source;
         self.is_compacted = false;
         self.probe_due_ms = 0;
+
         if can_compare {
             self.compare_until_ms = Some(now.mono_ms + COMPARE_TIMEOUT_MS);
             return Ok(());
         }
-        // All histories are empty at revision 1.
+
+        // Nothing can be compared. The history is still proven for a new timeline, and at revision 1, where every history is empty.
         self.resume(self.previous.is_none() || !has_hole && self.last <= 1)?;
+
+        // A hole is recorded as a segment without content that spans the missing revisions.
         if has_hole {
             self.last = source.revision;
             let mut head = self.next_head();
@@ -134,14 +137,17 @@ impl Follower {
         Ok(())
     }
 
-    /// Ends the comparison of a new watch with the log.
+    /// Ends the comparison of a new watch with the log. Unless the history `is_proven` to be the same, a new lineage begins.
     fn resume(&mut self, is_proven: bool) -> Result<(), Fork> {
         if self.needs_match {
             return Err("does not show the last archived revision");
         }
+
         self.compare_until_ms = None;
         self.has_matched = true;
-        self.lineage += u64::from(!is_proven);
+        if !is_proven {
+            self.lineage += 1;
+        }
         Ok(())
     }
 
@@ -151,7 +157,7 @@ impl Follower {
         self.ahead.clear();
     }
 
-    /// Takes a revision, and the times to live of its leases among others. Returns false after a gap.
+    /// Handles a revision from the watch. `leases` has the TTLs of its leases, and possibly of others. Returns false if the watch has skipped revisions.
     pub(super) fn received(
         &mut self,
         arrival: Now,
@@ -160,6 +166,7 @@ impl Follower {
     ) -> Result<bool, Fork> {
         let digest = self.previous.and_then(|it| it.digest);
         if let Some(digest) = digest.filter(|_| revision == self.last) {
+            // The watch resends the last archived revision, which must have the same events.
             if !digest.matches(events.digest()) {
                 return Err(DIFFERENT_EVENTS);
             } else if self.is_comparing() {
@@ -171,26 +178,33 @@ impl Follower {
                 self.resume(false)?;
                 self.hold_probes();
             }
+
             let ids = (!leases.is_empty()).then(|| events.iter().map(|it| it.lease));
             self.open
                 .leases
                 .extend(ids.into_iter().flatten().filter_map(|id| leases.get_key_value(&id)));
+
+            // A probe that is still waiting saw this revision or a later one, so its response may give an earlier time than the arrival.
             let answered_ms = self.ahead.front().map_or(u64::MAX, |it| it.0.answered_ms);
             let time_ms = arrival.wall_ms.min(answered_ms);
             let is_late = revision <= self.source.revision;
+
             self.last = revision;
             self.open_bytes = self.open_bytes + ITEM_BYTES + events.0.len();
             self.open.changes.push(Change { time_ms, is_late, encoded: events.0 });
             self.close_due_ms.get_or_insert(arrival.mono_ms + PROBE_WAIT_MS);
         }
+
         self.hold_probes();
         Ok(revision <= self.last)
     }
 
+    /// Handles a probe: the source's revision, read between `sent` and `answered`.
     pub(super) fn probed(&mut self, sent: Now, answered: Now, revision: u64) -> Result<(), Fork> {
         if self.compare_until_ms.is_some_and(|until_ms| sent.mono_ms >= until_ms) {
             self.resume(false)?;
         }
+
         self.ahead.truncate(MAX_PROBES - 1);
         let probe = Probe { revision, sent_ms: sent.wall_ms, answered_ms: answered.wall_ms };
         self.ahead.push_back((probe, sent.mono_ms));
@@ -198,12 +212,12 @@ impl Follower {
         Ok(())
     }
 
-    /// Moves the probes that the watch has reached to the open segment, and closes a full one.
+    /// Moves the probes whose revision the watch has delivered to the open segment, and closes that segment if it is full.
     fn hold_probes(&mut self) {
         while !self.is_comparing()
             && let Some((probe, mono_ms)) = self.ahead.pop_front_if(|it| it.0.revision <= self.last)
         {
-            // The first and the last probe of a revision imply those between them.
+            // Keep only the first and the last of several probes with the same revision, since they imply those in between.
             match &mut self.open.probes[..] {
                 [.., first, last]
                     if first.revision == probe.revision
@@ -217,22 +231,28 @@ impl Follower {
                     self.open_bytes += ITEM_BYTES;
                 }
             }
+
+            // The segment is due at once if the probe covers one of its changes, or if no probe was stored for a long time.
             let has_change = probe.revision + self.open.changes.len() as u64 > self.last;
             if has_change || mono_ms >= self.probe_due_ms {
                 self.close_due_ms = Some(0);
                 self.probe_due_ms = mono_ms + PROBE_INTERVAL_MS;
             }
-            let needed = self.count + u64::from(self.close_due_ms == Some(0));
+
+            // The probe counts for the lag once the closed segments are stored, and also the open one if that is due. It replaces an earlier probe that waits for the same segments.
+            let is_open_due = self.close_due_ms == Some(0);
+            let needed = if is_open_due { self.count + 1 } else { self.count };
             let is_full = self.claims.len() >= MAX_PROBES;
             self.claims.pop_back_if(|last| last.0 == needed || is_full);
             self.claims.push_back((needed, mono_ms));
         }
+
         if self.open_bytes >= FULL_BYTES {
             self.close();
         }
     }
 
-    /// Returns the head for the revisions after the last closed segment.
+    /// Returns the header of a segment with the revisions after the last closed segment.
     fn next_head(&self) -> Head {
         let mut head = Head::default();
         head.cluster = self.source.cluster;
@@ -251,7 +271,8 @@ impl Follower {
 
     /// Closes the open segment, unless it is empty.
     pub(super) fn close(&mut self) {
-        if std::mem::take(&mut self.open_bytes) > 0 {
+        if self.open_bytes > 0 {
+            self.open_bytes = 0;
             let content = std::mem::take(&mut self.open);
             self.push(Segment::new(self.next_head(), &content));
             self.close_due_ms = None;

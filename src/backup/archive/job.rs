@@ -1,4 +1,4 @@
-//! The work of an archiver in its bucket. A job blocks, and jobs of different kinds run at the same time.
+//! The jobs that an archiver runs in its bucket. Each job blocks its thread, and jobs of different kinds run concurrently.
 
 use std::io::{Read, Seek};
 
@@ -9,27 +9,27 @@ use super::moment::Moment;
 use super::prune::{Policy, Pruned, prune, replace};
 use super::segment::{Head, Position, Segment};
 
-/// A piece of work.
+/// A blocking operation on the bucket, which the archiver's driver runs on a separate thread.
 #[derive(Debug)]
 pub enum Job {
-    /// Adds a segment after the one that begins at the position.
+    /// Appends a segment to the log. The position is the start of the preceding segment, if there is one.
     Store(Box<Segment>, Option<Position>),
     /// Stores the downloaded backup.
     Upload(Base),
-    /// Stores it in place of all expired objects, on a full volume.
+    /// Stores the downloaded backup on a full volume, and deletes all objects of the timeline, which have expired.
     Replace {
         /// The downloaded backup.
         base: Base,
-        /// The end of the expired log.
+        /// The header of the last segment of the expired log.
         expired_tip: Box<Head>,
-        /// The newest expired base.
+        /// The newest expired base backup.
         expired_base: Option<Base>,
     },
-    /// Lists the timeline as a restore of the latest moment does.
+    /// Lists the timeline as a restore of the latest state would, to detect lost objects.
     Check,
     /// Deletes what has expired.
     Prune(Policy),
-    /// Merges groups of this many objects, from a position on.
+    /// Merges the log's objects in groups of the given size, starting at the given position.
     Merge(usize, Position),
 }
 
@@ -38,27 +38,27 @@ pub enum Job {
 pub enum Done {
     /// The result of [`Job::Store`].
     Stored(Result<Stored, Error>),
-    /// The stored base.
+    /// The result of [`Job::Upload`] or [`Job::Replace`]: the stored base backup, with its size.
     Uploaded(Result<Base, Error>),
     /// The result of [`Job::Check`].
     Checked(Result<Box<Checked>, Error>),
-    /// The result for each timeline.
+    /// The result of [`Job::Prune`], for each timeline.
     Pruned(Result<Vec<Pruned>, Error>),
     /// The result of [`Job::Merge`].
     Merged(Result<Merged, Error>),
 }
 
-/// The end of a timeline, as a reader finds it.
+/// The latest state of a timeline, as a listing for a restore finds it.
 #[derive(Clone, Debug, Default)]
 pub struct Checked {
     pub(super) tip: Option<Head>,
     pub(super) newest: Option<Base>,
-    /// The newest base, if the log leads from it to the tip.
+    /// The newest base backup, if an unbroken log leads from it to the last segment.
     pub(super) base: Option<Base>,
     pub(super) loss: Option<Error>,
-    /// The size of the log after the newest base.
+    /// The size of the log after the newest base backup.
     pub(super) log_bytes: u64,
-    /// The time of the newest restorable moment, or without one that of the timeline's start.
+    /// The wall-clock time before which every write can be restored. If nothing can be restored, it is the start of the timeline.
     pub(super) current_ms: Option<u64>,
 }
 
@@ -80,7 +80,7 @@ impl Checked {
 }
 
 impl Job {
-    /// Does the work. `backup` is the last download.
+    /// Runs the job, and blocks until it ends. `backup` is the most recently downloaded backup.
     ///
     /// # Panics
     /// When the job stores a backup, and there is none.
@@ -94,6 +94,7 @@ impl Job {
             };
             Ok(Base { bytes, ..base })
         };
+
         match self {
             Job::Store(segment, previous) => Done::Stored(timeline.store(&segment, previous)),
             Job::Upload(base) => Done::Uploaded(upload(base, None)),

@@ -1,16 +1,16 @@
 //! Names, lists and reads the objects of an archive, through a [`Bucket`].
 //!
 //! ```text
-//!   mokv-archive                                                   marks the location
-//!   timeline-1/base/REVISION-TIME-USERS-ERA-COMPACTED-STEADY.gz    a backup as the source sent it
-//!   timeline-1/base/REVISION-TIME-USERS.gz                         the same in format 1
-//!   timeline-1/log/START                                           a segment
-//!   timeline-1/log/END-START-SINCE-ERA-FROM-TO-CURRENT-LEVEL.pack  merged segments
+//!   mokv-archive                                                     marks the location
+//!   timeline-1/base/REVISION-TIME-USERS-EPOCH-COMPACTED-UPTIME.gz    a backup as the source sent it
+//!   timeline-1/base/REVISION-TIME-USERS.gz                           the same in format 1
+//!   timeline-1/log/START                                             a segment
+//!   timeline-1/log/END-START-HOLE-EPOCH-FROM-TO-COMPLETE-LEVEL.pack  a pack: merged segments
 //! ```
 //!
-//! A position is `REVISION.IDLE`. The name of a segment omits `.0`, which gives the names of format 1.
-//! A pack's name has its whole extent, so a listing shows what can be restored. It sorts after its parts,
-//! so a listing in order that misses a deleted part has the pack.
+//! START and END are positions, written as `REVISION.IDLE`. The name of a segment omits `.0`, so it equals its name in format 1.
+//!
+//! A pack's name has all fields of its [`Extent`], so a listing alone shows what can be restored. The name begins with END, so the pack sorts after the objects that it replaces. If a merge deletes one of those during a listing, the listing therefore still finds the pack.
 
 use std::cmp::Reverse;
 use std::io::{self, BufReader, ErrorKind, Read, Write};
@@ -29,22 +29,22 @@ use super::segment::{DecodeError, Extent, MAX_NUMBER, Position, Segment, VERSION
 pub const MARKER: &str = "mokv-archive";
 const MARKER_TEXT: &str = "mokv archive, format ";
 
-/// The number of bytes of a base that are read at once.
+/// The number of bytes of a base backup that are read at once.
 const PIECE_BYTES: u64 = 8 << 20;
-/// The most objects that are deleted at once.
+/// The maximum number of objects in one delete request.
 const MAX_DELETES: usize = 64;
 
-/// A directory or a bucket. An object appears whole or not at all, and is durable once it appears.
+/// The storage of an archive: a directory or a cloud bucket. An object appears whole or not at all, and is durable once it appears.
 ///
 /// Only a missing object gives [`ErrorKind::NotFound`]; a missing bucket does not.
 pub trait Bucket: Send + Sync {
     /// Returns the wall clock, in milliseconds since 1970. Sends no request.
     fn now_ms(&self) -> u64;
 
-    /// Returns the names of the folders at the top.
+    /// Returns the names of the top-level folders.
     fn folders(&self) -> io::Result<Vec<String>>;
 
-    /// Passes the name and size of each object in `folder` whose name sorts after `after`, in any order.
+    /// Calls `each` with the name and size of every object in `folder` whose name sorts after `after`, in any order.
     fn list(&self, folder: &str, after: &str, each: &mut dyn FnMut(&str, u64)) -> io::Result<()>;
 
     /// Returns an object, or a part of it.
@@ -61,17 +61,17 @@ pub trait Bucket: Send + Sync {
     /// Creates or replaces an object of any size. Returns the size.
     fn upload(&self, name: &str, content: &mut dyn Read) -> io::Result<u64>;
 
-    /// Deletes those of the objects that exist, possibly at the same time.
+    /// Deletes the objects, possibly concurrently. Ignores those that do not exist.
     fn delete(&self, names: &[String]) -> io::Result<()>;
 }
 
-/// Returns the content of the marker.
+/// Returns the content of the [`MARKER`] object, which states the archive's format.
 #[must_use]
 pub fn marker() -> Bytes {
     format!("{MARKER_TEXT}{VERSION}\n").into()
 }
 
-/// Returns the format in the marker, if there is one, or 0 if it names none.
+/// Returns the format that the [`MARKER`] object states, 0 if it states none, or `None` if the object does not exist.
 ///
 /// # Errors
 /// When the bucket fails, or the format is that of a later release.
@@ -95,7 +95,7 @@ pub enum Error {
     /// The object does not exist.
     #[error("{0} is missing")]
     Missing(String),
-    /// The object has the wrong bytes.
+    /// The named object is corrupt, for the given reason.
     #[error("{0} is damaged: {1}")]
     Damaged(String, String),
     /// A later release wrote the object.
@@ -110,7 +110,7 @@ impl From<io::Error> for Error {
 }
 
 impl Error {
-    /// Returns true if the object is lost, so that a retry is useless.
+    /// Returns true if the object is missing or corrupt, so that a retry is useless.
     #[must_use]
     pub fn is_loss(&self) -> bool {
         matches!(self, Error::Missing(_) | Error::Damaged(..))
@@ -133,18 +133,18 @@ impl Error {
     }
 }
 
-/// A backup in an archive. The order is that of the history.
+/// A full backup in an archive, as the name of its object describes it. Base backups sort in the order of the history: by epoch, and then by revision.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Base {
-    /// The era of the log that continues it.
+    /// The epoch of the log segments that continue this backup.
     pub era: u64,
     /// The revision inside the backup.
     pub revision: u64,
-    /// The steady clock when it was stored, or 0 in format 1.
+    /// The reading of the uptime clock when the backup was stored, or 0 in format 1.
     pub steady_ms: u64,
-    /// The first revision whose state it has. It is `revision` in format 1.
+    /// The oldest revision that can be read from the backup. It equals `revision` in format 1.
     pub compacted: u64,
-    /// The time at which the source began to send it, in milliseconds since 1970.
+    /// The time at which the source began to send the backup, in milliseconds since 1970.
     pub time_ms: u64,
     /// A number that changes with the users, roles and quotas, or 0 if the source reports none.
     pub users: u64,
@@ -153,18 +153,18 @@ pub struct Base {
 }
 
 impl Base {
-    /// Returns the steady clock, which continues the times of format 1.
+    /// Returns the reading of the uptime clock. Format 1 has none, so its wall-clock time is used instead.
     pub(super) fn stamp_ms(&self) -> u64 {
         if self.steady_ms == 0 { self.time_ms } else { self.steady_ms }
     }
 }
 
-/// An object of the log.
+/// An object of the log: a single segment, or a pack of merged segments.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Link {
-    /// In a listing, a segment has only its start, and ends there.
+    /// The part of the log in this object. A segment's name gives only its start, so `end` equals `start` until the header is read.
     pub(super) extent: Extent,
-    /// True if the extent is from the object's head or name.
+    /// True if the whole extent was read from a segment's header or a pack's name.
     pub(super) is_known: bool,
     /// 0 for a segment, 1 for a pack of segments, 2 for a pack of those.
     pub(super) level: u8,
@@ -205,7 +205,7 @@ impl Link {
         (link.name() == name).then_some(link)
     }
 
-    /// Returns true if this is a pack with all of `other`.
+    /// Returns true if this is a pack that contains all of `other`.
     pub(super) fn covers(&self, other: &Link) -> bool {
         let Extent { start, end, .. } = self.extent;
         let other = other.extent;
@@ -219,8 +219,9 @@ fn numbers<const N: usize>(name: &str) -> [u64; N] {
     [(); N].map(|()| parts.next().flatten().unwrap_or(0))
 }
 
-/// Returns the segment of a listing that must stay: the newest whose name an archiver of format 1 reads.
-/// Such an archiver stops at a segment of format 2, but without one it would begin again, and prune.
+/// Returns the position of the segment that must never be deleted: the newest one whose name an archiver of format 1 can parse.
+///
+/// Such an old archiver stops when it finds a segment of format 2. If it found no segment, it would start a new log and prune the archive.
 pub(super) fn fence(listing: &[Link]) -> Option<Position> {
     listing.iter().rfind(|it| it.level == 0 && it.extent.start.idle == 0).map(|it| it.extent.start)
 }
@@ -230,19 +231,19 @@ pub(super) fn fence(listing: &[Link]) -> Option<Position> {
 pub enum Stored {
     /// The object was created, with this size.
     Created(u64),
-    /// The name was taken by this segment, of this size.
+    /// Another archiver has already stored this segment, of this size, at the same position.
     Existing(Box<Segment>, u64),
-    /// The position is not the end of the chain: it was merged or pruned, or its predecessor is lost.
+    /// The position is not the end of the log: it was already merged or pruned, or the preceding segment is lost.
     Detached,
-    /// The name is taken by a damaged object.
+    /// A corrupt object already has the segment's name.
     Blocked(Error),
 }
 
-/// The objects of one history.
+/// A handle for the objects of one timeline, which is the history of one cluster.
 #[derive(Clone)]
 pub struct Timeline {
     pub(super) bucket: Arc<dyn Bucket>,
-    /// Counts from 1.
+    /// The number of the timeline, starting at 1.
     pub number: u32,
 }
 
@@ -267,7 +268,7 @@ impl Timeline {
         Ok(numbers.into_iter().map(|number| Timeline::new(bucket, number)).collect())
     }
 
-    /// Returns the name of a base's object.
+    /// Returns the object name of a base backup.
     #[must_use]
     pub fn base_name(&self, base: &Base) -> String {
         let Base { revision, time_ms, users, era, compacted, steady_ms, .. } = base;
@@ -282,12 +283,12 @@ impl Timeline {
         format!("timeline-{}/log/{}", self.number, link.name())
     }
 
-    /// Returns the loss of the segment that begins with `revision`.
+    /// Returns the error that reports the segment starting at `revision` as missing.
     pub(super) fn missing(&self, revision: u64) -> Error {
         Error::Missing(self.name(&Link::segment(Position { revision, idle: 0 })))
     }
 
-    /// Returns the bases, the oldest first.
+    /// Lists the base backups, oldest first.
     ///
     /// # Errors
     /// When the bucket fails.
@@ -298,24 +299,30 @@ impl Timeline {
             let [revision, time_ms, users, era, compacted, steady_ms] = numbers(name);
             let compacted = if steady_ms == 0 { revision } else { compacted };
             let base = Base { era, revision, steady_ms, compacted, time_ms, users, bytes };
-            bases.extend((self.base_name(&base) == format!("{folder}/{name}")).then_some(base));
+
+            // Ignore objects whose name is not exactly that of a base backup.
+            if self.base_name(&base) == format!("{folder}/{name}") {
+                bases.push(base);
+            }
         })?;
         bases.sort_unstable();
         Ok(bases)
     }
 
     /// Lists at least the segments that begin at `from` or later, and the packs that end there or later.
-    /// They are in the order of their starts, and a pack precedes what it covers.
+    /// The result is sorted by start, and a pack comes before the objects that it contains.
     pub(super) fn list(&self, from: Position) -> io::Result<Vec<Link>> {
         let after = match (from.revision, from.idle) {
             (0, _) => String::new(),
             (revision, 0) => format!("{:016}z", revision - 1),
             (revision, idle) => Link::segment(Position { revision, idle: idle - 1 }).name(),
         };
+
         let folder = format!("timeline-{}/log", self.number);
         let mut links = Vec::new();
         self.bucket
             .list(&folder, &after, &mut |name, bytes| links.extend(Link::parse(name, bytes)))?;
+
         links.sort_unstable_by_key(|it| {
             (it.extent.start, Reverse((it.extent.end, it.level)), it.extent)
         });
@@ -330,19 +337,20 @@ impl Timeline {
         read.map(|(bytes, (name, _))| bytes.map_err(|error| Error::of_read(name, error))).collect()
     }
 
-    /// Returns the segments in the bytes of an object, at least one. Verifies their heads.
+    /// Splits the bytes of an object into its segments, of which there is at least one. Verifies their headers, and that they match the object's name.
     pub(super) fn split(&self, link: &Link, mut bytes: Bytes) -> Result<Vec<Segment>, Error> {
         let mut segments = Vec::new();
         while segments.is_empty() || !bytes.is_empty() {
             segments.push(Segment::take(&mut bytes).map_err(|it| self.damaged(link, it))?);
         }
+
         let mut extents = segments[1..].iter().map(|it| it.head.extent);
         let join =
             |all: Extent, next| (link.level > 0 && all.leads_to(&next)).then(|| all.join(next));
         match extents.try_fold(segments[0].head.extent, join) {
             Some(all) if all == link.extent => Ok(segments),
             Some(all) if link.level == 0 && all.start == link.extent.start => match link.is_known {
-                // A late writer has used the name of a merged segment again.
+                // The header differs from the one read earlier: the segment was merged, and a delayed archiver has reused its name.
                 true => Err(Error::Missing(self.name(link))),
                 false => Ok(segments),
             },
@@ -358,7 +366,7 @@ impl Timeline {
         self.split(link, self.fetch(&[*link], u64::MAX).remove(0)?)
     }
 
-    /// Adds a segment after the one that begins at `previous`. It can be repeated after any error.
+    /// Appends a segment after the one that begins at `previous`. The call is idempotent, so it can be retried after any error.
     ///
     /// # Errors
     /// When the bucket fails, or has an object of a later release at this name.
@@ -367,9 +375,11 @@ impl Timeline {
         let link = Link::segment(start);
         let bytes = segment.encode();
         let mut stored = Stored::Created(bytes.len() as u64);
+
         if !self.bucket.create(&self.name(&link), bytes)? {
             let bytes = self.fetch(&[link], u64::MAX).remove(0)?;
             match self.split(&link, bytes.clone()).map(|mut it| it.remove(0)) {
+                // An earlier attempt succeeded, or another archiver stored an identical segment.
                 Ok(existing) if existing == *segment => {}
                 Ok(existing) => {
                     end = existing.head.extent.end;
@@ -379,7 +389,8 @@ impl Timeline {
                 Err(error) => return Err(error),
             }
         }
-        // Merging and pruning free names. An archiver that was away must not begin a second chain there.
+
+        // Merging and pruning free the names of old segments, so a delayed archiver can create one in the middle of the log. Check that the segment fits between the objects around it, or it would start a second branch there.
         let around = self.list(previous.unwrap_or(start))?;
         let precedes = |it: &Link| match it.level {
             0 => Some(it.extent.start) == previous,
@@ -400,7 +411,7 @@ impl Timeline {
         self.bucket.upload(&self.base_name(base), &mut gzipped(backup))
     }
 
-    /// Writes a backup to `out`, and verifies gzip's checksum. `progress` gets the bytes that were read.
+    /// Unpacks a base backup into `out`, and verifies gzip's checksum. Calls `progress` with the number of bytes read so far.
     ///
     /// # Errors
     /// When the object is lost, or the bucket or `out` fails.
@@ -418,6 +429,7 @@ impl Timeline {
             }
             _ => error.into(),
         };
+
         for start in (0..base.bytes).step_by(PIECE_BYTES as usize) {
             let end = base.bytes.min(start + PIECE_BYTES);
             let piece = self.bucket.read(&name, Some(start..end));
@@ -425,10 +437,11 @@ impl Timeline {
             decoder.write_all(&piece).map_err(judge)?;
             progress(end);
         }
+
         Ok(decoder.finish().map_err(judge)?.flush()?)
     }
 
-    /// Deletes objects, the bases first, so that none is offered without its log.
+    /// Deletes objects. The base backups go first, so that an interruption leaves no base backup without its log.
     pub(super) fn delete(&self, bases: &[Base], links: &[Link]) -> io::Result<()> {
         bases.iter().try_for_each(|base| self.bucket.delete(&[self.base_name(base)]))?;
         let names = |links: &[Link]| Vec::from_iter(links.iter().map(|it| self.name(it)));

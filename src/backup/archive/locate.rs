@@ -1,14 +1,14 @@
-//! Finds the revision and the era of a moment in the listing of a timeline.
+//! Resolves a restore point (a revision, a time, or the latest state) to a revision and an epoch of one timeline.
 
 use super::catalog::{Catalog, has_state};
 use super::moment::{Doubt, Moment, Point, Refusal};
 use super::times;
 
 impl Catalog {
-    /// Finds a moment, or without one the end of the timeline.
+    /// Resolves a restore point. `None` selects the latest state of the timeline.
     ///
     /// # Errors
-    /// When it is in no span, or an object that decides it cannot be read.
+    /// When the point is in no restorable span, or an object that is needed to resolve it cannot be read.
     pub fn locate(&self, moment: Option<Moment>) -> Result<Point, Refusal> {
         let newest = self.spans.last().ok_or_else(|| self.outside(0))?;
         let (revision, era, doubt) = match moment {
@@ -18,6 +18,7 @@ impl Catalog {
             }
             Some(Moment::Revision(revision)) => (revision, self.era_of(revision), None),
             Some(Moment::Time(time_ms)) => match times::find(self, time_ms)? {
+                // The epoch of that time cannot be restored, so use the same revision in another epoch, with a warning.
                 (revision, era, doubt) if self.span_of(revision, era).is_none() => {
                     let doubt = doubt.filter(|it| !it.is_brief()).or(Some(Doubt::OtherEra));
                     (revision, self.era_of(revision), doubt)
@@ -25,10 +26,14 @@ impl Catalog {
                 found => found,
             },
         };
+
+        // The revision must be in a restorable span, or be reachable across reconnect points.
         let span = self.span_of(revision, era);
         let crossing = self.usable_crossing(revision);
         let last = span.map(|it| it.last).or(crossing.as_ref().map(|it| it.last));
         let last = last.ok_or_else(|| self.outside(revision))?;
+
+        // Reject a time that falls into the gap after a span. Only at the end of the timeline is a warning enough.
         let asked_ms = if let Some(Moment::Time(it)) = moment { it } else { u64::MAX };
         let is_end = span.is_none_or(|it| it == newest) && self.revisions().1 <= revision;
         let is_beyond = revision == last.revision
@@ -37,6 +42,8 @@ impl Catalog {
         if moment.is_some() && doubt.is_some() && is_beyond && !is_end {
             return Err(self.outside(revision + 1));
         }
+
+        // Find the time at which the revision was archived.
         let base = self.bases.iter().find(|base| base.revision == revision);
         let arrival = self.log(revision, revision).next().transpose();
         let time_ms = match (arrival.map(|it| Some(it?.changes.first()?.time_ms)), base) {
@@ -45,18 +52,21 @@ impl Catalog {
             (Ok(None), None) => span.map_or(last, |it| it.first).time_ms,
             (Err((first, error)), None) => return Err(self.broken(first, error)),
         };
+
         let timeline = self.timeline.number;
         let cluster = self.cluster();
         let doubt = doubt.filter(|it| !it.is_brief());
         let mut point =
             Point { timeline, cluster, revision, time_ms, doubt, crossing, era, asked_ms };
+
+        // Warn if a time can only be restored from a base backup of another epoch.
         if asked_ms < u64::MAX && self.bases_of(&point).iter().all(|it| it.era != era) {
             point.doubt.get_or_insert(Doubt::OtherEra);
         }
         Ok(point)
     }
 
-    /// Returns the latest revision that can be restored, given the end of the newest span.
+    /// Returns the latest revision that can be restored, and a warning if the log continues beyond it. `reached` is the end of the newest span.
     fn latest(&self, reached: u64) -> (u64, Option<Doubt>) {
         let revision = match self.crossing(reached + 1).map(|it| it.last.revision) {
             Some(end) if !self.trusts_seams => return (reached, Some(Doubt::Seam(end))),
@@ -67,7 +77,7 @@ impl Catalog {
         (revision, end.or(lost).map(Doubt::Stranded))
     }
 
-    /// Returns the newest era in which a revision can be restored.
+    /// Returns the newest epoch in which a revision can be restored.
     fn era_of(&self, revision: u64) -> u64 {
         let base = self.bases.iter().rfind(|it| self.leads(it, revision));
         let runs = self.runs.iter().filter(|it| has_state(it, revision)).map(|it| it.era);

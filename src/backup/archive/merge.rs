@@ -1,8 +1,6 @@
-//! Merges the objects of the log, so that a week has hundreds and not 600,000.
+//! Merges the small objects of the log into *packs*, so that a week of log has hundreds of objects instead of 600,000.
 //!
-//! [`FAN_IN`] segments become a pack, and as many packs a larger one: a minute and an hour of a busy
-//! source. The groups depend on the log and on no clock, so two archivers make the same packs. A pack is
-//! created conditionally and read back, and only then are its parts deleted.
+//! [`FAN_IN`] segments become a pack, and as many packs become a larger one. For a busy source, these cover a minute and an hour. The groups depend only on the log and not on a clock, so two archivers create the same packs. A pack is created conditionally and read back, and only then are its parts deleted.
 //!
 //! With object lock, each deleted part leaves a marker that listings must scan. So only the first merge of an
 //! archiver lists the whole log.
@@ -13,13 +11,13 @@ use super::catalog::Catalog;
 use super::layout::{Error, Link, MARKER, Timeline, fence, marked_format, marker};
 use super::segment::{Content, Extent, Head, Position, Segment, VERSION};
 
-/// The number of objects that become one.
+/// The number of objects that are merged into one pack.
 pub const FAN_IN: usize = 60;
-/// The greatest size of the parts of a pack. They are in memory three times.
+/// The maximum total size of the objects in a pack. A merge holds three copies of them in memory.
 const MAX_PACK_BYTES: u64 = 16 << 20;
-/// Smaller segments are joined up to this size, which compresses better. Damage loses a whole one.
+/// Small segments in a pack are joined up to this size, which compresses better. The size is limited because corruption makes a whole segment unreadable.
 const JOINED_BYTES: u64 = 256 << 10;
-/// The most groups of one call.
+/// The maximum number of groups that one call of [`merge`] packs.
 const MAX_GROUPS: usize = 256;
 
 /// The result of a merge.
@@ -27,9 +25,9 @@ const MAX_GROUPS: usize = 256;
 pub struct Merged {
     /// The number of new packs. If there are any, another call may find more work.
     pub packs: usize,
-    /// A damaged object, which was left as it is.
+    /// The error for a corrupt object, which was left in place.
     pub damage: Option<Error>,
-    /// The failure of a delete. Readers use the pack and ignore its parts, so merging went on.
+    /// The error of a failed delete. Merging continues despite it, because readers use the pack and ignore its parts.
     pub undeleted: Option<Error>,
     /// The position from which the next call must list. Earlier objects need no further work.
     pub next: Position,
@@ -37,11 +35,12 @@ pub struct Merged {
 
 struct Merge<'a> {
     timeline: &'a Timeline,
+    /// The segment that is never deleted, so that an archiver of format 1 finds it and stops.
     fence: Option<Position>,
     merged: Merged,
 }
 
-/// Merges the finished groups of `fan_in` objects in a timeline that ends in format 2, from a position on.
+/// Merges each complete group of `fan_in` objects from the position `from` on. Does nothing unless the timeline's last segment has format 2.
 ///
 /// # Errors
 /// When the bucket fails. The next call continues the work.
@@ -49,6 +48,7 @@ pub fn merge(timeline: &Timeline, fan_in: usize, from: Position) -> Result<Merge
     let merged = Merged { next: from, ..Merged::default() };
     let mut merge = Merge { timeline, fence: None, merged };
     merge.delete_covered(from)?;
+
     let Catalog { links, tip, .. } =
         Catalog::new(timeline, timeline.bases()?, timeline.list(from)?, 0, None)?;
     if tip.is_none_or(|tip| tip.is_format_1()) {
@@ -56,13 +56,16 @@ pub fn merge(timeline: &Timeline, fan_in: usize, from: Position) -> Result<Merge
     } else if marked_format(&*timeline.bucket)? != Some(VERSION) {
         timeline.bucket.upload(MARKER, &mut &marker()[..])?;
     }
+
     merge.fence = merge.fence.max(fence(&links));
-    // A second archiver may still compare the newest segments with its own.
+    // Leave the newest segments unmerged, because a second archiver may still need to compare them with its own.
     let links = &links[..links.len().saturating_sub(fan_in.div_ceil(4))];
+
     let mut rest = links;
     let mut count = 0;
     let mut pending = None;
     while let Some(first) = rest.first().filter(|_| count < MAX_GROUPS) {
+        // A group is a series of consecutive objects of one level, limited in number and size.
         let mut bytes = first.bytes;
         let further = rest.array_windows().take(fan_in - 1).take_while(|[link, next]| {
             bytes += next.bytes;
@@ -70,22 +73,26 @@ pub fn merge(timeline: &Timeline, fan_in: usize, from: Position) -> Result<Merge
                 && link.extent.leads_to(&next.extent)
                 && bytes <= MAX_PACK_BYTES
         });
+
         let group;
         (group, rest) = rest.split_at(1 + further.count());
         let is_finished = group.len() == fan_in || rest.iter().any(|it| it.level >= first.level);
-        // The name of a pack spares readers the head, even of a single segment.
+        // Even a single segment is worth packing: a pack has its extent in its name, so readers need not fetch a header.
         let is_useful = group.len() > 1
             || first.level == 0 && first.bytes <= MAX_PACK_BYTES && !merge.is_fence(first);
         if first.level < 2 && is_finished && is_useful {
             merge.group(group)?;
             count += 1;
         }
+
+        // Remember the first object that the next call must look at again.
         if first.level < 2 && (is_useful || !is_finished) {
             pending.get_or_insert(first);
         }
     }
+
     if let Some(link) = pending.or(links.last()).filter(|_| merge.merged.undeleted.is_none()) {
-        // A listing finds a pack by its end.
+        // The name of a pack begins with its end, so a listing must start from that position to include it.
         merge.merged.next = if link.level == 0 { link.extent.start } else { link.extent.end };
     }
     Ok(merge.merged)
@@ -96,7 +103,7 @@ impl Merge<'_> {
         link.level == 0 && Some(link.extent.start) == self.fence
     }
 
-    /// Deletes what an interrupted merge or a late writer has left.
+    /// Deletes objects that a pack already contains. An interrupted merge or a delayed archiver leaves those behind.
     fn delete_covered(&mut self, from: Position) -> Result<(), Error> {
         let listing = self.timeline.list(from)?;
         self.fence = fence(&listing);
@@ -111,17 +118,20 @@ impl Merge<'_> {
         Ok(())
     }
 
-    /// Deletes `parts` if `pack` is intact. Deletes a damaged pack if its parts are all there.
+    /// Deletes `parts` if `pack`, which contains them, is intact. If the pack is corrupt and its parts are complete, deletes the pack instead, so that they are merged again.
     fn replace(&mut self, parts: &[Link], pack: &Link) -> Result<(), Error> {
         let deleted = Vec::from_iter(parts.iter().filter(|it| !self.is_fence(it)).copied());
         if deleted.is_empty() {
             return Ok(());
         }
+
         let bytes = self.timeline.fetch(&[*pack], u64::MAX).remove(0);
         if self.verified(pack, bytes)?.is_some() {
             self.delete(&deleted);
             return Ok(());
         }
+
+        // The pack is unusable. Check whether intact parts cover its whole extent.
         let mut end = pack.extent.start;
         for part in parts {
             let bytes = self.timeline.fetch(&[*part], u64::MAX).remove(0);
@@ -140,13 +150,13 @@ impl Merge<'_> {
         }
     }
 
-    /// Returns true if a pack exists, and is damaged.
+    /// Returns true if a pack exists, and is corrupt.
     fn is_damaged(&mut self, pack: &Link) -> Result<bool, Error> {
         let bytes = self.timeline.fetch(&[*pack], u64::MAX).remove(0);
         Ok(bytes.is_ok() && self.verified(pack, bytes)?.is_none())
     }
 
-    /// Returns the segments of an object, or `None` if it is damaged, or another archiver has merged it.
+    /// Returns the verified segments of an object. Returns `None` if it is corrupt, or is missing because another archiver has merged it.
     fn verified(
         &mut self,
         link: &Link,
@@ -164,30 +174,37 @@ impl Merge<'_> {
         Ok(None)
     }
 
-    /// Makes a pack of each unbroken part of a group.
-    fn group(&mut self, group: &[Link]) -> Result<(), Error> {
-        let objects = self.timeline.fetch(group, u64::MAX);
+    /// Packs a group of objects. A corrupt object is left out, so the objects before and after it get separate packs.
+    fn group(&mut self, inputs: &[Link]) -> Result<(), Error> {
+        let objects = self.timeline.fetch(inputs, u64::MAX);
         let mut parts = Vec::new();
+        // Another archiver is merging the same group.
         if objects.iter().any(|it| matches!(it, Err(Error::Missing(_)))) {
             return Ok(());
         }
-        for (link, bytes) in group.iter().zip(objects) {
+
+        for (link, bytes) in inputs.iter().zip(objects) {
             let read = self.verified(link, bytes)?;
             parts.extend(read.map(|it| (Link { extent: extent_of(&it), ..*link }, it)));
         }
+
         for parts in parts.chunk_by(|one, next| one.0.extent.leads_to(&next.0.extent)) {
             let segments = join(parts.iter().flat_map(|it| &it.1));
             let pack = Link {
                 extent: extent_of(&segments),
                 is_known: true,
-                level: group[0].level + 1,
+                level: inputs[0].level + 1,
                 bytes: 0,
             };
+
             let mut bytes = Vec::new();
             segments.into_iter().for_each(|it| bytes.extend_from_slice(&it.encode()));
+
             let is_new = self.timeline.bucket.create(&self.timeline.name(&pack), bytes.into())?;
             self.replace(&Vec::from_iter(parts.iter().map(|it| it.0)), &pack)?;
-            self.merged.packs += usize::from(is_new);
+            if is_new {
+                self.merged.packs += 1;
+            }
         }
         Ok(())
     }
@@ -197,17 +214,20 @@ fn extent_of(segments: &[Segment]) -> Extent {
     segments.iter().map(|it| it.head.extent).reduce(Extent::join).unwrap_or_default()
 }
 
-/// Returns consecutive segments with the small ones joined.
+/// Returns the same consecutive segments, with adjacent small ones joined into larger ones.
 fn join<'a>(segments: impl Iterator<Item = &'a Segment>) -> Vec<Segment> {
     let mut joined = Vec::new();
     let mut open = None::<(Head, Content)>;
     let close = |(head, content)| Segment::new(head, &content);
     for segment @ Segment { head: next, .. } in segments {
+        // A large segment or a hole is kept as it is.
         let is_small = next.content_bytes < JOINED_BYTES / 2 && !next.extent.is_hole();
         let Some(content) = is_small.then(|| segment.content().ok()).flatten() else {
             joined.extend(open.take().map(close).into_iter().chain([segment.clone()]));
             continue;
         };
+
+        // A segment stores one TTL for each lease id, so segments that disagree on a TTL stay apart.
         let fits = |(head, all): &&mut (Head, Content)| {
             let agrees =
                 |(id, ttl_s): (&i64, &u64)| all.leases.get(id).is_none_or(|it| it == ttl_s);
@@ -215,10 +235,12 @@ fn join<'a>(segments: impl Iterator<Item = &'a Segment>) -> Vec<Segment> {
                 && head.is_format_1() == next.is_format_1()
                 && content.leases.iter().all(agrees)
         };
+
         let Some((head, all)) = open.as_mut().filter(fits) else {
             joined.extend(open.replace((*next, content)).map(close));
             continue;
         };
+
         let earlier = std::mem::replace(head, *next);
         head.extent = earlier.extent.join(next.extent);
         head.content_bytes += earlier.content_bytes;
@@ -226,6 +248,7 @@ fn join<'a>(segments: impl Iterator<Item = &'a Segment>) -> Vec<Segment> {
         all.leases.extend(content.leases);
         all.probes.extend(content.probes);
     }
+
     joined.extend(open.map(close));
     joined
 }

@@ -1,4 +1,4 @@
-//! The rules of an archive: snapshots of a cluster, and every change since, in a directory or a bucket.
+//! The logic of an archive, which holds base backups of a cluster and a log of every change since, in a directory or a bucket.
 //!
 //! ```text
 //!   revisions   0 ──── 100 ───────────── 250 ─── 260 ──── 900 ─────── 990
@@ -7,24 +7,21 @@
 //!   spans                 102 ────────────────── 260         905 ──── 990
 //! ```
 //!
-//! The segments of a timeline form one chain: each begins where its predecessor ends, and is created only
-//! if its name is absent. So any number of archivers agree on one chain without a lease. A hole is a
-//! link of the chain, which tells it from a lost object.
+//! A *timeline* is the history of one *source* cluster. Its log is a chain of *segments*, which are later merged into *packs*. Each segment begins where its predecessor ends, and is created only if its name is free. So any number of archivers agree on one log without a lease.
 //!
-//! A source that shows another history gets a new timeline. One that cannot prove the same history gets a
-//! *seam* (‖), which begins a new *era*. A base belongs to one era. The revisions from a seam to the next base
-//! come from that base's own history, or else from a replay that is compared with that base.
+//! A *hole* is a range of revisions that the source compacted before they were archived. It is stored as a segment too, so that it can be distinguished from a lost object. A *probe* is a linearizable read of the source's revision. A *span* is a range of revisions that can be restored.
 //!
-//! An archive claims only what it can restore:
+//! A source that evidently has another history gets a new timeline. If the archiver merely cannot prove that the history is the same, it records a *reconnect point* (‖, a "seam" in the manual), which begins a new *epoch*. Each base backup belongs to one epoch. The revisions between a reconnect point and the next base backup are restored from that backup's own history, or else by a replay that is compared with that backup.
 //!
-//! - One listing serves restores, `status` and the archiver's lag (`catalog`).
-//! - Probes give the times, because the arrival of a change shows only that it happened earlier (`times`).
-//! - A cluster id of etcd proves nothing, so each new watch of etcd begins an era with its own base (`follower`).
-//! - Deletion needs two clocks (`clock`), and only the operator deletes a timeline's last state (`prune`).
-//! - A timeline that began below the end of an earlier one must be named, for one retention (`reader`).
-//! - Only the bucket's own answers count (`cli/archive/answers.rs`).
-//! - No object of the log is changed. The last segment carries the retention and the steady clock, so archivers
-//!   agree on them as on the log, and pruning writes nothing.
+//! These rules ensure that an archive reports as restorable only what it can restore:
+//!
+//! - Restores, `mokv archive status` and the archiver's lag use the same listing (`catalog`).
+//! - Times are resolved by probes, because the arrival of a change only shows that it happened earlier (`times`).
+//! - A rebuilt etcd keeps its cluster id, so each new watch of etcd begins an epoch with its own base backup (`follower`).
+//! - An object expires only if two clocks agree (`clock`), and only the operator deletes a timeline's last state (`prune`).
+//! - If a timeline began below the last revision of an earlier one, users must choose a timeline explicitly, for one retention (`reader`).
+//! - Responses that come from another server, such as a proxy, are not taken for the bucket's (`cli/archive/answers.rs`).
+//! - No object of the log is ever modified. The last segment carries the retention and the uptime clock, so archivers agree on these as they do on the log, and pruning needs no writes.
 //!
 //! | to | read |
 //! |---|---|

@@ -1,4 +1,4 @@
-//! Defines the moments of a timeline, and the results of a search for one.
+//! Defines restore points, and the results and errors of resolving one in a timeline.
 
 use std::ops::RangeInclusive;
 
@@ -14,7 +14,7 @@ pub enum Moment {
 }
 
 impl Moment {
-    /// A moment after all others.
+    /// A restore point after all others, which stands for the latest state.
     pub const END: Moment = Moment::Revision(u64::MAX);
 }
 
@@ -27,45 +27,45 @@ pub struct Mark {
     pub time_ms: u64,
 }
 
-/// A moment that was found.
+/// A restore point that was resolved to a revision of a timeline.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Point {
     /// The number of its timeline.
     pub timeline: u32,
-    /// The id of the source, or 0 if the log is lost.
+    /// The id of the source cluster, or 0 if the log is lost.
     pub cluster: u64,
     /// The revision.
     pub revision: u64,
-    /// The arrival of that revision, or the time of a base that has it.
+    /// The time at which the archiver received the revision, or else the time of a base backup that has it.
     pub time_ms: u64,
     /// The reason why the state may not be the one that was asked for.
     pub doubt: Option<Doubt>,
-    /// The way to the revision, if no base covers it. [`Catalog::backup`](super::Catalog::backup) checks it.
+    /// The way to replay the log to the revision across reconnect points, if no restorable span contains it. [`Catalog::backup`](super::Catalog::backup) verifies it.
     pub crossing: Option<Crossing>,
     pub(super) era: u64,
-    /// Later bases may have later users.
+    /// The requested time, or `u64::MAX` if no time was requested. Base backups from after it are avoided, because they may have later users.
     pub(super) asked_ms: u64,
 }
 
 /// The reason why a restored state may not be the one that was asked for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Doubt {
-    /// The probes around the time differ.
+    /// The probes before and after the requested time saw different revisions, so the exact revision is unknown.
     Unwatched {
         /// The revision of the next probe. The source may have had any revision up to it.
         revision: u64,
-        /// The time of that probe.
+        /// The time at which the next probe was sent.
         until_ms: u64,
-        /// True if the probes are close together.
+        /// True if the two probes are so close together that the user is not warned.
         is_brief: bool,
     },
-    /// No probe follows the time. The log ends with this revision.
+    /// No probe was stored after the requested time, so writes before it may be missing. The log ends with this revision.
     Unprobed(u64),
-    /// The log goes on to this revision, but no base leads there.
+    /// The log continues to this revision, but that part cannot be reached from any base backup.
     Stranded(u64),
-    /// The log goes on to this revision, after a seam that no base follows.
+    /// The log continues to this revision, but only after a reconnect point that no later base backup confirms.
     Seam(u64),
-    /// The revision is restored from the other side of a seam.
+    /// The revision is restored from another epoch than that of the requested time. If the source was replaced at the reconnect point in between, the state differs.
     OtherEra,
 }
 
@@ -75,46 +75,47 @@ impl Doubt {
     }
 }
 
-/// A log without a gap that leads from a base to a revision, across seams.
+/// A part of the log without gaps that leads from a base backup to a revision, across reconnect points.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Crossing {
-    /// The end of that log.
+    /// The last revision of this part of the log.
     pub last: Mark,
-    /// The eras of that log, up to that of the revision.
+    /// The epochs from the start of the path up to that of the wanted revision.
     pub(super) eras: RangeInclusive<u64>,
-    /// The bases before the seams and those after the revision, each the nearest first.
+    /// The base backups before the reconnect points, from which the replay can start. The nearest comes first.
     pub(super) earlier: Vec<Base>,
+    /// The base backups after the wanted revision, with which the replay can be compared. The nearest comes first.
     pub(super) later: Vec<Base>,
 }
 
-/// The reason why a moment cannot be restored.
+/// The reason why a restore point cannot be restored.
 #[derive(Debug)]
 pub enum Reason {
-    /// There is no base.
+    /// The timeline has no base backup.
     NoBase,
-    /// It precedes the oldest base.
+    /// The point precedes the oldest base backup.
     Before,
-    /// It lies between two spans.
+    /// The point lies in the gap between two restorable spans.
     Hole,
-    /// The log has it, but no base leads there.
+    /// The log has the revision, but it cannot be reached from any base backup.
     Stranded,
-    /// It follows a seam, and no base confirms that the source stayed the same.
+    /// The point follows a reconnect of the archiver, and no base backup confirms that the source stayed the same.
     Seam,
-    /// It follows a seam at which the source was replaced.
+    /// The point follows a reconnect of the archiver at which the source was replaced.
     Replaced,
-    /// It follows the end of the log.
+    /// The point is after the end of the log.
     After,
-    /// An object that it needs cannot be read.
+    /// An object that the restore needs cannot be read.
     Unreadable(Error),
-    /// A clock was set back, so both nearest revisions have this time.
+    /// A clock was set back, so the requested time matches both revisions in [`Refusal::nearest`].
     Ambiguous,
-    /// This other timeline was written at the same time.
+    /// The timeline with this number was written at the same time, so the user must choose one.
     Overlap(u32),
-    /// The timeline began below the end of an earlier one, so its cluster may have come back empty.
+    /// The timeline began below the last revision of an earlier one, so its cluster may have restarted without its data.
     GoneBack,
 }
 
-/// A moment that cannot be restored.
+/// The error for a restore point that cannot be restored.
 #[derive(Debug)]
 pub struct Refusal {
     /// The number of the timeline that was searched.

@@ -1,18 +1,12 @@
-//! Deletes what no restore within the retention needs. It writes nothing, and asks no cluster.
+//! Deletes the objects that no restore within the retention needs. Pruning writes no object, and contacts no cluster.
 //!
-//! It keeps the newest base that is older than the retention, and everything after it. It verifies that base before it
-//! deletes earlier objects. Only the running time of archivers counts, so a wrong date deletes nothing early.
+//! It keeps the newest base backup that is older than the retention, and everything after it. It verifies that backup before it deletes earlier objects. Age is measured by the running time of archivers too, so a wrong date deletes nothing early.
 //!
-//! The *last state* of a timeline is its newest base and the log after it. It stays, however old it is, until
-//! the operator names the timeline. No listing shows that a cluster was replaced: a later timeline may be
-//! that of an empty cluster, a drill or a neighbour, and the ended one the only backup. So pruning only
-//! reports such a timeline, as [`Outlived`].
+//! The *last state* of a timeline is its newest base backup and the log after it. It is kept, however old it is, until the operator prunes that timeline by number. A later timeline does not prove that the cluster was replaced: it may belong to a cluster that restarted empty, to a restore drill or to an unrelated cluster, and the ended timeline may then be the only backup. So pruning only reports such a timeline, as an [`Outlived`].
 //!
-//! The operator deletes a drill early by naming its timeline with a short retention. With a wrong number, that
-//! would erase the past of production. So such a pruning deletes a whole timeline that has ended, or nothing.
+//! The operator can delete a drill's timeline early by passing its number and a short retention. With a wrong number, that would erase the history of production. So such a command deletes either a whole timeline that has ended, or nothing.
 //!
-//! On a volume that has been full for a whole retention, an archiver may have to delete the log to
-//! fit a new base. Until that is stored, only the old bases can be restored.
+//! On a volume that has been full for a whole retention, an archiver may have to delete the log to fit a new base backup. Until that is stored, only the old base backups can be restored.
 
 use std::io::{self, Read, Seek};
 use std::sync::Arc;
@@ -24,39 +18,39 @@ use super::layout::{Base, Bucket, Error, Link, Timeline, fence, gzipped};
 use super::moment::Moment;
 use super::segment::{Head, Position};
 
-/// The silence that shows that no archiver writes a timeline, even if its source is idle.
+/// The time without a new segment after which a timeline has certainly ended. A running archiver stores a probe in half of this time, even if its source is idle.
 const ENDED_AFTER_MS: u64 = 2 * PROBE_INTERVAL_MS;
 
-/// Some bases of a timeline, and a part of its log.
+/// Base backups and log objects of one timeline, which are to be deleted.
 type Objects = (Vec<Base>, Vec<Link>);
 
-/// The origin of a pruning.
+/// Identifies who prunes, which determines the clocks and retentions that apply.
 #[derive(Clone, Copy, Debug)]
 pub enum Pruner {
     /// An archiver.
     Archiver {
-        /// Its timeline, once the source has matched it.
+        /// The archiver's own timeline, once its source is confirmed to continue it.
         own: Option<u32>,
-        /// Its steady clock.
+        /// The current reading of the archiver's uptime clock.
         steady_ms: u64,
     },
-    /// A command, for one timeline or for all. The time in which no archiver ran counts too, up to the
-    /// archive's last time. Only a timeline that is named here can lose its last state.
+    /// The command `mokv archive prune`, for the given timeline or for all. Periods in which no archiver ran count toward the retention too, up to the last time in the archive. Only a timeline that is given here can be deleted whole.
     Operator(Option<u32>),
 }
 
 /// The options of a pruning.
 #[derive(Clone, Copy, Debug)]
 pub struct Policy {
-    /// The origin.
+    /// The archiver or command that prunes.
     pub by: Pruner,
-    /// The retention in the flag.
+    /// The value of `--retention`, if it is set.
     pub retention_ms: Option<u64>,
-    /// True if nothing is deleted.
+    /// True to only report what would be deleted.
     pub is_dry: bool,
 }
 
 impl Policy {
+    /// Returns the retention to apply to a timeline. An archiver's `--retention` applies only to its own timeline. Until that timeline is known, the flag can only lengthen a stored retention.
     fn retention_of(&self, catalog: &Catalog) -> Option<u64> {
         let stored = stored_retention_ms(catalog);
         match self.by {
@@ -76,20 +70,19 @@ pub struct Pruned {
     pub retention_ms: Option<u64>,
     /// The number of deleted objects.
     pub objects: usize,
-    /// Their size.
+    /// The total size of the deleted objects.
     pub bytes: u64,
-    /// The oldest base that stays.
+    /// The oldest base backup that is kept.
     pub kept: Option<Base>,
-    /// A base that is damaged, for which earlier ones were kept.
+    /// The error for a corrupt base backup, because of which earlier objects were kept.
     pub damage: Option<Error>,
-    /// The rest of the timeline, if it awaits the operator.
+    /// Set if the whole timeline has ended and expired. Only the operator can delete what is left of it.
     pub outlived: Option<Outlived>,
-    /// The stored retention, if the timeline was named with a shorter one, and cannot be deleted whole.
-    /// Nothing is deleted then.
+    /// Set to the stored retention if the operator passed this timeline with a shorter one, but the timeline cannot be deleted whole. Nothing is deleted then.
     pub spared_by_ms: Option<u64>,
 }
 
-/// An ended timeline that has outlived its stored retention. A pruning that names it deletes it whole.
+/// A timeline that ended longer ago than its stored retention. It is kept until the operator prunes it by number, which deletes it whole.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Outlived {
     /// The number of the timeline.
@@ -105,7 +98,7 @@ pub struct Outlived {
 }
 
 impl Outlived {
-    /// Judges a timeline by its whole listing. `all` has at least the ends of the other timelines.
+    /// Returns a description of the timeline if it has ended and expired. `whole` is its complete listing, and `all` has at least the latest part of each other timeline.
     #[must_use]
     pub fn of(whole: &Catalog, all: &[Catalog]) -> Option<Outlived> {
         let retention_ms = stored_retention_ms(whole)?;
@@ -120,12 +113,12 @@ impl Outlived {
     }
 }
 
-/// The times up to which objects have expired.
+/// The readings of each clock up to which objects have expired: the present minus the retention.
 #[derive(Clone, Copy)]
 struct Horizon {
     wall_ms: u64,
     steady_ms: u64,
-    /// The limit for times that are in order, whatever the steady clock says.
+    /// The wall-clock cutoff of a manual pruning, which applies regardless of the uptime clock, but only to objects whose times are in order. It is 0 for an archiver.
     manual_ms: u64,
 }
 
@@ -147,10 +140,11 @@ impl Horizon {
         }
     }
 
-    /// `latest_ms` is the greatest time up to the object. An earlier time is that of a wrong clock.
+    /// Returns true if an object with these clock readings has expired. `latest_ms` is the greatest wall-clock time of all objects up to this one; a lower `time_ms` shows that the clock was wrong.
     fn has_passed(self, time_ms: u64, steady_ms: u64, latest_ms: u64) -> bool {
         let is_in_order = time_ms >= latest_ms;
         let is_steady = match steady_ms {
+            // Format 1 stores no uptime clock, so the object's wall-clock time is used instead.
             0 => is_in_order && time_ms <= self.steady_ms,
             _ => is_before([time_ms, steady_ms], [self.wall_ms, self.steady_ms]),
         };
@@ -158,13 +152,14 @@ impl Horizon {
     }
 }
 
-/// Deletes all that precedes the newest expired base of each timeline, once that base is read back intact.
-/// Deletes a timeline that the operator names whole, if all of it has expired and another has a later state.
+/// Deletes, in each timeline, all that precedes the newest expired base backup, after verifying that backup.
+///
+/// If the operator passes a timeline's number, deletes that timeline whole, provided that all of it has expired and another timeline has a later state.
 ///
 /// # Errors
 /// When the bucket fails. The next pruning continues the work.
 pub fn prune(bucket: &Arc<dyn Bucket>, policy: Policy) -> Result<Vec<Pruned>, Error> {
-    // An interrupted deletion leaves a log without a base, so no timeline is passed over.
+    // Skip no timeline, not even one without a base backup: an interrupted deletion can leave just its log.
     let all = Catalog::read_all(&Timeline::all(bucket)?, Some(Moment::END), |_| false)?;
     let named = match policy.by {
         Pruner::Operator(named) => named,
@@ -204,7 +199,7 @@ pub fn prune(bucket: &Arc<dyn Bucket>, policy: Policy) -> Result<Vec<Pruned>, Er
             }
         }
 
-        // Listing a whole timeline is slow, and it cannot be outlived unless another has a later state.
+        // Listing a whole timeline is slow, so first check the cheap condition for expiry: another timeline has a later state.
         if named.is_none() && heir(catalog, &all).is_some() {
             pruned.outlived = Outlived::of(&Catalog::read(timeline, None)?, &all);
         }
@@ -251,8 +246,7 @@ pub(super) fn has_outlived(whole: &Catalog, all: &[Catalog], retention_ms: u64) 
         && heir(whole, all).is_some()
 }
 
-/// Returns all objects of a timeline, if the operator may delete it and the newest base of the timeline with
-/// the later state is intact. Otherwise the deletion could remove the only backup that can be restored.
+/// Returns all objects of a timeline if the operator may delete it whole. That also requires that the newest base backup of the timeline with the later state is intact, or the deletion could remove the only backup that can be restored.
 fn removable(
     timeline: &Timeline,
     all: &[Catalog],
@@ -263,7 +257,7 @@ fn removable(
     let Some(heir) = heir(&whole, all) else { return Ok(None) };
     let newest = heir.bases.last().expect("an heir is restorable");
 
-    // Beside a drill that began later, an idle production cluster seems to have ended between two probes.
+    // An idle production cluster stores a probe only every 30 s, so it can look ended next to a drill that began later. If the timelines overlap, require a longer time without writes.
     let min_silence_ms = match stored_retention_ms(&whole) {
         Some(stored_ms) if whole.overlaps(heir) => stored_ms.min(ENDED_AFTER_MS),
         _ => 0,
@@ -280,7 +274,7 @@ fn removable(
     Ok(is_unchanged.then_some((whole.bases, links)))
 }
 
-/// Returns the objects that precede the newest base that has expired and is intact.
+/// Returns the objects that precede the newest base backup that has expired and is intact.
 fn expired(timeline: &Timeline, horizon: Horizon, pruned: &mut Pruned) -> Result<Objects, Error> {
     let mut bases = timeline.bases()?;
     let mut latest_ms = 0;
@@ -290,8 +284,10 @@ fn expired(timeline: &Timeline, horizon: Horizon, pruned: &mut Pruned) -> Result
     }));
 
     pruned.kept = bases.first().copied();
+
     for at in (0..bases.len()).rev().filter(|at| passed[*at]) {
         let Some(links) = log_before(timeline, &bases[at])? else { continue };
+        // Verifying downloads the whole backup, so skip that if nothing would be deleted.
         if at == 0 && links.is_empty() || is_intact(timeline, &bases[at], pruned)? {
             pruned.kept = Some(bases[at]);
             bases.truncate(at);
@@ -310,28 +306,34 @@ fn is_intact(timeline: &Timeline, base: &Base, pruned: &mut Pruned) -> Result<bo
     Ok(false)
 }
 
-/// Returns the objects of the log that neither `base` nor a later one needs, or `None` if `base` does
-/// not supersede the earlier ones. After the loss of the tip, two eras can go on side by side for a while.
+/// Returns the log objects that neither `base` nor a later base backup needs.
+///
+/// Returns `None` if an earlier epoch continues past `base`, so that its objects are still needed. That happens if the last segments were lost, and two archivers then wrote different epochs for a while.
 fn log_before(timeline: &Timeline, base: &Base) -> Result<Option<Vec<Link>>, Error> {
     let catalog = Catalog::read(timeline, None)?;
     let mut ends = catalog.bases.iter().filter(|it| it.era < base.era).map(|it| catalog.reach(it));
     if ends.any(|end| end.revision > base.revision && end.time_ms > base.time_ms) {
         return Ok(None);
     }
+
     let Catalog { links, bases, .. } = catalog;
     let later = bases.iter().filter(|it| *it >= base).map(|it| it.revision);
     let revision = later.min().unwrap_or(0).min(base.revision);
-    // An idle source adds probes at the revision of the base.
+
+    // An idle source keeps adding probes at the backup's revision, so compare the times as well.
     let is_needed =
         |Link { extent, .. }: &&Link| (extent.last(), extent.to_ms) >= (revision, base.time_ms);
     let first = links.iter().find(is_needed).or(links.last()).map(|it| it.extent.start);
-    // If a seam follows at once, only the last object of its era joins the base to the log.
+
+    // If a new epoch begins right after the backup, only the last object of the backup's epoch connects it to the log. Keep that object.
     let joint = links.iter().rfind(|it| it.extent.era == base.era).map(|it| it.extent.start);
     let first = first.min(joint.or(first));
+
     drop(links);
     Ok(Some(listed_before(timeline, first.unwrap_or_default())?))
 }
 
+/// Lists the log objects that end at or before `first`, except for the segment that keeps archivers of format 1 out.
 fn listed_before(timeline: &Timeline, first: Position) -> io::Result<Vec<Link>> {
     let mut listing = timeline.list(Position::default())?;
     let fence = fence(&listing);
@@ -341,11 +343,9 @@ fn listed_before(timeline: &Timeline, first: Position) -> io::Result<Vec<Link>> 
     Ok(listing)
 }
 
-/// Replaces a timeline's objects by `backup`, because the volume is full and all of them have expired.
-/// `tip` and `newest` must still be the last objects.
+/// Replaces a timeline's objects by `backup`, because the volume is full and all of them have expired. Fails unless `tip` and `newest` are still the last segment and the newest base backup.
 ///
-/// The log goes first if the base needs its space. Until the upload ends, only the old bases can be restored.
-/// That is the one step back that an archiver takes, and only with a later state of its source in hand.
+/// If the new backup does not fit, the log is deleted first, and only the old base backups can be restored until the upload ends. This is the only case in which an archiver gives up its latest restorable state, and it does so only while it holds a later backup of the source.
 pub(super) fn replace(
     timeline: &Timeline,
     (tip, newest): (Head, Option<Base>),
@@ -359,6 +359,7 @@ pub(super) fn replace(
     {
         return Err(io::Error::other("another archiver has written meanwhile").into());
     }
+
     let bytes = io::copy(&mut gzipped(&mut backup), &mut io::sink())?;
     let mut upload = || backup.rewind().and_then(|()| timeline.write_base(base, &mut backup));
     match upload().map_err(Error::from) {
@@ -367,6 +368,8 @@ pub(super) fn replace(
         }
         uploaded => uploaded?,
     };
+
+    // Verify the new backup before deleting the old ones.
     timeline.read_base(&Base { bytes, ..*base }, io::sink(), |_| {})?;
     timeline.delete(&bases, &links)?;
     Ok(bytes)

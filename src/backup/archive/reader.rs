@@ -1,4 +1,4 @@
-//! Chooses the timeline of a moment, and puts its backup together from a base and the log.
+//! Reads an archive: chooses the timeline for a restore point, assembles the state at that point from a base backup and the log, and verifies objects.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufWriter, Read, Seek, Write};
@@ -16,7 +16,7 @@ use super::times::TOLERANCE_MS;
 use crate::backup::{self, Backup, Changes, Progress};
 use crate::proto::mvccpb::KeyValue;
 
-/// The machine on which an archive is read.
+/// The resources that reading an archive needs from the local machine.
 pub trait Host {
     /// A temporary file.
     type Scratch: Read + Write + Seek + Send + 'static;
@@ -24,32 +24,32 @@ pub trait Host {
     /// Creates a temporary file.
     fn scratch(&self) -> io::Result<Self::Scratch>;
 
-    /// Returns the memory that the index of a base may take.
+    /// Returns the memory limit for the table of keys that is built while a base backup is read.
     fn memory_bytes(&self) -> usize;
 
-    /// Returns the observer of a long step.
+    /// Returns a callback that shows the progress of a long step.
     fn progress(&self) -> impl Progress;
 }
 
-/// The result of reading every object.
+/// The result of verifying every object of an archive.
 #[derive(Debug, Default)]
 pub struct Verified {
-    /// The number of intact bases.
+    /// The number of intact base backups.
     pub bases: usize,
     /// The number of intact revisions.
     pub revisions: u64,
-    /// The damaged or missing objects.
+    /// The errors for corrupt or missing objects.
     pub losses: Vec<Error>,
 }
 
-/// The listings of some timelines.
+/// The listings of an archive's timelines, among which a restore must choose.
 pub struct Reader {
     /// The timelines that have an object, the oldest first.
     pub catalogs: Vec<Catalog>,
 }
 
 impl Reader {
-    /// Lists timelines: all of each, or enough for the moments from `since` on.
+    /// Lists timelines. With `since`, the listings may omit what only earlier restore points need.
     ///
     /// # Errors
     /// When the bucket fails, or a later release has written to it.
@@ -65,8 +65,7 @@ impl Reader {
         self.catalogs.iter().find(|it| it.timeline.number == timeline)
     }
 
-    /// Returns the newest timeline with a base or a change, or for a time the newest that had begun then.
-    /// Passes over one that another has outlasted.
+    /// Returns the timeline to read by default: the newest one that has a base backup or a change. If `at` is a time, only timelines that had begun by then count. Skips a timeline if an overlapping one was written for a whole retention after it ended.
     #[must_use]
     pub fn choose(&self, at: Option<Moment>) -> Option<&Catalog> {
         let time_ms = if let Some(Moment::Time(it)) = at { it } else { u64::MAX };
@@ -77,22 +76,21 @@ impl Reader {
         newest.or(all.next()).or(self.catalogs.last())
     }
 
-    /// Returns the oldest timeline that was still written after `chosen` began, unless it was outlasted.
+    /// Returns the oldest timeline that was still being written after `chosen` began, unless it ended a whole retention before the last write to `chosen`.
     #[must_use]
     pub fn overlapping(&self, chosen: &Catalog) -> Option<&Catalog> {
         self.catalogs.iter().find(|it| it.overlaps(chosen) && !chosen.outlasts(it))
     }
 
-    /// Returns a timeline that overlaps `chosen`, and has been silent for its whole retention.
+    /// Returns a timeline that overlaps `chosen`, but ended a whole retention before the last write to `chosen`.
     #[must_use]
     pub fn outlasted(&self, chosen: &Catalog) -> Option<&Catalog> {
         self.catalogs.iter().rfind(|it| chosen.outlasts(it))
     }
 
-    /// Returns the earlier timeline that is likely to have the data, if the source of `chosen` has gone back.
+    /// Returns the earlier timeline that most likely has the user's data, if the source of `chosen` was rolled back.
     ///
-    /// After the loss of all its disks, a cluster begins again at revision 1, and `chosen` has none of its data.
-    /// That can happen twice, so a timeline that has gone back itself is the last choice.
+    /// After the loss of all its disks, a cluster starts again at revision 1, so `chosen` has none of the earlier data. That can happen twice, so a timeline that was itself rolled back is the last choice.
     #[must_use]
     pub fn higher(&self, chosen: &Catalog) -> Option<&Catalog> {
         let higher = self.catalogs.iter().filter(|earlier| self.is_behind(chosen, earlier));
@@ -103,34 +101,33 @@ impl Reader {
         })
     }
 
-    /// Returns true if `later` began below the end of `earlier`, and that has not outlived its retention.
+    /// Returns true if `later` began below the last revision of `earlier`, and `earlier` has not expired yet.
     ///
-    /// The end of `later` proves nothing, since a few locks take an empty cluster past a low revision.
-    /// A restore with a bump begins above all earlier timelines.
+    /// The check uses the first revision of `later`, because a few lock operations can take an empty cluster past a low revision. A restore with a bump begins above all earlier timelines, so it never counts as a rollback.
     fn is_behind(&self, later: &Catalog, earlier: &Catalog) -> bool {
         let Some((first, end)) = later.first_revision().zip(earlier.end()) else { return false };
         if later.timeline.number <= earlier.timeline.number || first >= end.revision {
             return false;
         }
 
-        // Format 1 stores no retention.
+        // Format 1 stores no retention, so such a timeline never expires.
         let stored = [earlier, later].into_iter().find_map(|catalog| catalog.tip?.retention_ms);
         let Some(retention_ms) = stored else { return true };
         if !has_outlived(earlier, &self.catalogs, retention_ms) {
             return true;
         }
 
-        // A long outage uses the retention up before the empty cluster starts.
+        // After a long outage, `earlier` may have expired before the empty cluster even starts. So keep reporting the rollback while `later` has a lower revision and is younger than the retention.
         later.spans.last().is_none_or(|span| {
             let age_ms = span.current_ms.saturating_sub(later.begin_ms);
             span.last.revision < end.revision && age_ms < retention_ms
         })
     }
 
-    /// Refuses a timeline that the user has not named, if its source has gone back.
+    /// Rejects a timeline that was chosen by default if its source was rolled back, so that the user must choose explicitly.
     ///
     /// # Errors
-    /// When there is a [higher](Reader::higher) one.
+    /// When [`Reader::higher`] finds an earlier timeline.
     pub fn check_not_gone_back(&self, chosen: &Catalog) -> Result<(), Refusal> {
         match self.higher(chosen) {
             Some(_) => Err(chosen.refusal(Reason::GoneBack, [None; 2])),
@@ -138,8 +135,9 @@ impl Reader {
         }
     }
 
-    /// Returns a timeline, the time of its newest restorable moment, and the age of that unless it lies in
-    /// the future. Among timelines that overlap, the oldest counts: a drill must not hide a dead archiver.
+    /// Returns the number of the timeline to monitor, the time of its newest restorable state, and the age of that state, which is `None` if the time is in the future.
+    ///
+    /// If timelines overlap, the oldest is reported, so that the archiver of a restore drill cannot hide a dead archiver of production.
     #[must_use]
     pub fn age(&self) -> Option<(u32, u64, Option<u64>)> {
         let chosen = self.choose(None)?;
@@ -150,10 +148,10 @@ impl Reader {
         Some((timeline.number, time_ms, age_ms))
     }
 
-    /// Finds a moment, or the latest one.
+    /// Resolves a restore point in the default timeline. `None` selects the latest state.
     ///
     /// # Errors
-    /// When it cannot be restored, or could mean several states.
+    /// When the point cannot be restored, or is ambiguous.
     pub fn locate(&self, at: Option<Moment>) -> Result<Point, Refusal> {
         let empty = Refusal { timeline: 0, reason: Reason::NoBase, nearest: [None; 2] };
         let catalog = self.choose(at).ok_or(empty)?;
@@ -162,6 +160,7 @@ impl Reader {
         }
         self.check_not_gone_back(catalog)?;
 
+        // A merge may have deleted an object since the listing. List again, until the same object is missing twice in a row.
         let mut found = catalog.locate(at);
         let mut missed = String::new();
         for _ in 0..MAX_LISTINGS {
@@ -186,16 +185,16 @@ impl Catalog {
         Ok(Catalog { trusts_seams: self.trusts_seams, ..catalog })
     }
 
-    /// Returns the state at a point, with its history. Uses another base in place of a lost one.
+    /// Returns the state at a point, with its history. If a base backup is missing or corrupt, falls back on another one.
     ///
     /// # Errors
-    /// When no base and log that lead there can be read, or a seam between them cannot be crossed.
+    /// When the base backups or the log that lead to the point cannot be read, or the source may have been replaced at a reconnect point in between.
     pub fn backup(&self, point: &Point, host: &impl Host) -> Result<Backup, Refusal> {
         let mut lost = BTreeMap::<Base, Error>::new();
         let mut whole = None;
         loop {
             let catalog = whole.as_ref().unwrap_or(self);
-            // The state of another era is no replacement.
+            // Fall back only on a base backup of the same epoch, since another epoch may have another history.
             let is_usable = |it: &Base| lost.keys().all(|lost| lost != it && lost.era == it.era);
             let Some(base) = catalog.bases_of(point).into_iter().find(is_usable) else {
                 let later = catalog.bases.iter().filter(|it| !lost.contains_key(it));
@@ -206,6 +205,7 @@ impl Catalog {
                 refusal.nearest[1] = after;
                 return Err(refusal);
             };
+
             match self.open_base(&base, host) {
                 Ok(mut backup) => {
                     let warn =
@@ -221,11 +221,13 @@ impl Catalog {
                 Err(loss) if loss.is_loss() => drop(lost.insert(base, loss)),
                 Err(error) => return Err(self.broken(0, error)),
             }
+
+            // The first listing may have left out earlier base backups, so list the whole timeline.
             whole = Some(self.listed_again(None)?);
         }
     }
 
-    /// Downloads and verifies a base.
+    /// Downloads and verifies a base backup.
     pub(super) fn open_base(&self, base: &Base, host: &impl Host) -> Result<Backup, Error> {
         let mut file = host.scratch()?;
         let progress = host.progress();
@@ -249,6 +251,7 @@ impl Catalog {
         }
     }
 
+    /// Continues `backup`, which was read from `base`, with the log up to `point`. The segments are first copied to a temporary file, because a restore reads them several times.
     fn replay(
         &self,
         base: &Base,
@@ -261,15 +264,18 @@ impl Catalog {
         let progress = host.progress();
         let mut replayed = Replayed { file, parts: Vec::new(), next: 0, read_bytes: 0, bytes: 0 };
         let mut ttls = BTreeMap::new();
+
         let last = point.revision;
         let eras = point.crossing.as_ref().map_or(base.era..=base.era, |it| it.eras.clone());
         let total = self.log(base.revision + 1, last).left_bytes;
+
         for part in self.changes(base.revision + 1, last) {
             let Part { segment, first, changes, leases } = part?;
             if !eras.contains(&segment.head.extent.era) {
                 return Err(self.broken(first, self.timeline.missing(first)));
             }
-            // A lease of a later revision in the segment may have the id of an earlier one.
+
+            // If only a part of the segment is replayed, take only the leases that this part uses. A later revision may have reused a lease id with another TTL.
             let is_whole = segment.head.extent.last() <= last;
             let named = changes.iter().filter(|_| !is_whole).flat_map(|it| it.events());
             let named = BTreeSet::from_iter(named.map(|it| it.lease));
@@ -278,6 +284,7 @@ impl Catalog {
                     .into_iter()
                     .filter(|(id, ttl_s)| *ttl_s > 0 && (is_whole || named.contains(id))),
             );
+
             let bytes = segment.encode();
             let skipped = (first - segment.head.extent.start.revision) as usize;
             replayed.file.write_all(&bytes).map_err(failed)?;
@@ -285,6 +292,7 @@ impl Catalog {
             replayed.bytes += bytes.len() as u64;
             progress("reading the log", replayed.bytes.min(total), total);
         }
+
         let replayed = backup.replay(replayed, last, &ttls, &progress);
         replayed.map_err(|error| self.broken(base.revision, self.base_failed(base, error)))
     }
@@ -321,6 +329,7 @@ impl Catalog {
                 Err((_, error)) => return Err(error),
             }
         }
+
         drop(progress);
         let mut lost_bases = Vec::new();
         for base in &self.bases {
@@ -330,7 +339,8 @@ impl Catalog {
                 Err(error) => return Err(error),
             }
         }
-        // An archiver may have pruned them meanwhile.
+
+        // Objects that an archiver has pruned during the verification are not lost.
         let kept = self.timeline.bases()?.first().copied();
         if kept.as_ref() != self.bases.first() {
             losses.retain(|revision, _| kept.is_some_and(|kept| *revision > kept.revision));
@@ -341,10 +351,10 @@ impl Catalog {
     }
 }
 
-/// The segments of a restore, which reads them several times.
+/// The log segments of a restore, kept in a temporary file because the restore reads them several times.
 struct Replayed<F> {
     file: F,
-    /// The size of each segment, and its wanted changes.
+    /// For each segment: its encoded size, and the indexes of the changes to replay.
     parts: Vec<(usize, Range<usize>)>,
     next: usize,
     read_bytes: u64,

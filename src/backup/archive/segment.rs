@@ -1,17 +1,15 @@
-//! Encodes the segments of the log. An object has one segment, or as a pack several in a row.
+//! Encodes and decodes the segments of an archive's log. An object holds one segment or, if it is a pack, several in a row.
 //!
 //! ```text
 //!             0          8   12      16
-//!             +----------+---+-------+-------------+----------+---------------------------+
-//!   format 2  | MOKVARCH | 2 | crc32 | length, u32 | a `Head` | a `Content` (DEFLATE)     |
-//!             +----------+---+-------+-------------+----------+---------------------------+
-//!   format 1  | MOKVARCH | 1 | crc32 | length, u64 | a `Format1` (DEFLATE)                |
-//!             +----------+---+-------+-------------+--------------------------------------+
+//!             +----------+---+-------+-------------+--------+-------------------+
+//!   format 2  | MOKVARCH | 2 | crc32 | length, u32 | header | content (DEFLATE) |
+//!             +----------+---+-------+-------------+--------+-------------------+
+//!   format 1  | MOKVARCH | 1 | crc32 | length, u64 | whole segment (DEFLATE)    |
+//!             +----------+---+-------+-------------+----------------------------+
 //! ```
 //!
-//! `length` is that of the next message, uncompressed, and `crc32` covers both. A head has the size and the
-//! checksum of its content, so the heads are the index of a pack. Numbers are little-endian, and times are
-//! milliseconds since 1970. The field numbers are a format on disk.
+//! The messages are [`Head`] and [`Content`], or `Format1`. `length` is the uncompressed length of the message that follows it, and `crc32` covers both. A header has the size and the checksum of its content, so the headers serve as the index of a pack. Numbers are little-endian, and times are milliseconds since 1970. The protobuf field numbers are part of the stored format, and must not change.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufWriter, Read, Write};
@@ -30,80 +28,80 @@ use crate::proto::mvccpb::KeyValue;
 
 /// The format that this release writes, and the latest that it reads.
 pub const VERSION: u32 = 2;
-/// The size of the front of an object that has a whole head.
+/// The number of bytes at the start of an object that always include its first header.
 pub(super) const FRONT_BYTES: u64 = 4096;
-/// Revisions have 48 bits in a store. Times and counts have the same bound, so that no sum overflows.
+/// The limit for revisions, which have 48 bits in a store. Times and counts get the same limit, so that adding them cannot overflow.
 pub(super) const MAX_NUMBER: u64 = 1 << 48;
 
 const MAGIC: &[u8; 8] = b"MOKVARCH";
-/// The longest message: a full segment, and one revision as large as a response of gRPC can be.
+/// The maximum size of a decompressed message: a full segment, plus one revision as large as the largest gRPC response.
 const MAX_MESSAGE_BYTES: u64 = 3 << 30;
 const WRONG_CHECKSUM: DecodeError = Damaged("its checksum is wrong");
 const INVALID: DecodeError = Damaged("its content is invalid");
 
-/// A position between two segments.
+/// A position in the log, between two segments.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Message)]
 pub struct Position {
-    /// The next revision.
+    /// The first revision after this position.
     #[prost(uint64, tag = "1")]
     pub revision: u64,
-    /// The number of segments since the last one with a revision.
+    /// The number of segments since the last one that had a revision. It gives distinct names to the segments of an idle source, which have only probes.
     #[prost(uint64, tag = "2")]
     pub idle: u64,
 }
 
-/// The part of the log that a segment or a pack has.
+/// The part of the log that a segment or a pack covers.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Message)]
 pub struct Extent {
-    /// The end of the predecessor.
+    /// The position at which the preceding segment ends.
     #[prost(message, required, tag = "1")]
     pub start: Position,
-    /// The start of the successor.
+    /// The position at which the next segment starts.
     #[prost(message, required, tag = "2")]
     pub end: Position,
-    /// The last revision of the newest hole so far.
+    /// The last revision of the most recent hole (a range of missed revisions), up to and including this extent.
     #[prost(uint64, tag = "3")]
     pub since: u64,
-    /// A number that rises at each seam.
+    /// A number that rises at each reconnect point, where the archiver could not prove that the source's history stayed the same.
     #[prost(uint64, tag = "4")]
     pub era: u64,
-    /// The least time in the content, or the discovery of a hole.
+    /// The earliest time of a change or probe in the content. For a hole, it is the time at which the hole was detected.
     #[prost(uint64, tag = "5")]
     pub from_ms: u64,
-    /// The greatest such time.
+    /// The latest time of a change or probe in the content, or for a hole the same as `from_ms`.
     #[prost(uint64, tag = "6")]
     pub to_ms: u64,
-    /// The sending of the last probe so far. The log has every write from before it.
+    /// The time at which the most recent probe was sent. The log up to here has every write that was acknowledged before that time.
     #[prost(uint64, tag = "7")]
     pub current_ms: u64,
 }
 
 impl Extent {
-    /// Returns the last revision so far.
+    /// Returns the last revision of the log up to the end of this extent.
     #[must_use]
     pub fn last(&self) -> u64 {
         self.end.revision.saturating_sub(1)
     }
 
-    /// Returns true if the first revisions are missing. In a segment, all are then.
+    /// Returns true if the extent begins with missing revisions. If it is a single segment, all its revisions are missing.
     #[must_use]
     pub fn is_hole(&self) -> bool {
         self.since >= self.start.revision
     }
 
-    /// Returns true if `next` follows directly, without a hole or a seam.
+    /// Returns true if `next` follows directly, without a hole or a reconnect point.
     pub(super) fn leads_to(&self, next: &Extent) -> bool {
         (self.end, self.since, self.era) == (next.start, next.since, next.era)
     }
 
-    /// Returns the extent that also has `next`.
+    /// Returns the extent that covers both this one and `next`.
     pub(super) fn join(self, next: Extent) -> Extent {
         let from_ms = self.from_ms.min(next.from_ms);
         let to_ms = self.to_ms.max(next.to_ms);
         Extent { start: self.start, from_ms, to_ms, ..next }
     }
 
-    /// Moves the start, and keeps the last revision.
+    /// Moves the start, and keeps the last revision. If no revision is left in the extent, its end is the next idle position after `start`.
     pub(super) fn begin_at(&mut self, start: Position) {
         self.start = start;
         self.end.idle = if self.end.revision == start.revision { start.idle + 1 } else { 0 };
@@ -119,22 +117,22 @@ impl Extent {
     }
 }
 
-/// The description of a segment. The last one of a timeline has all that an archiver needs to go on.
+/// The header of a segment. The last header of a timeline has everything that an archiver needs to continue the log.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct Head {
     /// The revisions and times.
     #[prost(message, required, tag = "1")]
     pub extent: Extent,
-    /// The id of the source, as in the headers of its responses.
+    /// The id of the source cluster, as in the headers of its responses.
     #[prost(uint64, tag = "2")]
     pub cluster: u64,
-    /// The steady clock (see `clock`) when the segment was stored, or 0 if it was written in format 1.
+    /// The reading of the uptime clock (see `clock`) when the segment was stored, or 0 if it was written in format 1.
     #[prost(uint64, tag = "3")]
     pub steady_ms: u64,
     /// The retention of the timeline.
     #[prost(uint64, optional, tag = "4")]
     pub retention_ms: Option<u64>,
-    /// The digest of the last revision so far, unless that is in a hole.
+    /// The digest of the log's last revision up to here, with which a resumed watch is compared. `None` if that revision is in a hole.
     #[prost(message, optional, tag = "5")]
     pub(super) digest: Option<Digest>,
     #[prost(uint64, tag = "6")]
@@ -143,7 +141,7 @@ pub struct Head {
     deflated_bytes: u64,
     #[prost(fixed32, tag = "8")]
     deflated_crc: u32,
-    /// The time at which the timeline began, or 0 if it began in format 1. Pruning must not hide an overlap.
+    /// The time at which the timeline began, or 0 if it began in format 1. Every header repeats it, so that an overlap of two timelines is still detected after the first segments are pruned.
     #[prost(uint64, tag = "9")]
     pub(super) begin_ms: u64,
 }
@@ -151,27 +149,27 @@ pub struct Head {
 /// The revisions of a segment. A hole has none, and neither has a segment of an idle source.
 #[derive(Clone, PartialEq, Message)]
 pub struct Content {
-    /// One for each revision.
+    /// One change for each revision, in order.
     #[prost(message, repeated, tag = "1")]
     pub changes: Vec<Change>,
-    /// The time to live of each lease that the events name, in seconds. It is 0 if the lease was gone.
+    /// The TTL of each lease that the events refer to, in seconds. It is 0 if the lease had ended when the archiver looked it up.
     #[prost(btree_map = "int64, uint64", tag = "2")]
     pub leases: BTreeMap<i64, u64>,
-    /// Probes of these revisions or earlier ones.
+    /// The probes that saw one of these revisions, or an earlier one.
     #[prost(message, repeated, tag = "3")]
     pub probes: Vec<Probe>,
 }
 
-/// One revision.
+/// The events of one revision, and the time by which the source had committed it.
 #[derive(Clone, PartialEq, Message)]
 pub struct Change {
-    /// The arrival at the archiver, or the answer of an earlier probe that had the revision.
+    /// The time at which the revision arrived at the archiver, or at which an earlier probe response already showed it.
     #[prost(uint64, tag = "1")]
     pub time_ms: u64,
-    /// True if the archiver had no watch when the revision was committed. It may be much older then.
+    /// True if no watch was open when the revision was committed. The commit may then be much earlier than `time_ms`.
     #[prost(bool, tag = "2")]
     pub is_late: bool,
-    /// The bytes of [`Events`].
+    /// The encoded events, as in [`Events`].
     #[prost(bytes = "bytes", tag = "3")]
     pub encoded: Bytes,
 }
@@ -186,13 +184,13 @@ impl Change {
 /// A linearizable read of the source's revision.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct Probe {
-    /// The revision in the answer.
+    /// The revision in the response.
     #[prost(uint64, tag = "1")]
     pub revision: u64,
-    /// The source had no later revision at this time.
+    /// The time at which the request was sent. The source was not past `revision` then.
     #[prost(uint64, tag = "2")]
     pub sent_ms: u64,
-    /// The source had reached the revision at this time.
+    /// The time at which the response arrived. The source had reached `revision` by then.
     #[prost(uint64, tag = "3")]
     pub answered_ms: u64,
 }
@@ -228,7 +226,7 @@ struct Format1Change {
 /// The reason why bytes are not a segment.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum DecodeError {
-    /// The bytes are cut, changed, or something else.
+    /// The bytes are truncated, modified, or not a segment at all.
     #[error("{0}")]
     Damaged(&'static str),
     /// A later release wrote the segment.
@@ -242,15 +240,16 @@ impl Head {
         self.steady_ms == 0
     }
 
-    /// Returns the steady clock, which continues the times of format 1.
+    /// Returns the reading of the uptime clock. Format 1 has none, so the segment's last wall-clock time is used instead.
     pub(super) fn stamp_ms(&self) -> u64 {
         if self.is_format_1() { self.extent.to_ms } else { self.steady_ms }
     }
 
-    /// Removes the head from the front of an object. Returns `None` for format 1, which has none.
+    /// Removes the header from the start of an object, and returns it. Returns `None` for format 1, which has no header.
     pub(super) fn take(bytes: &mut Bytes) -> Result<Option<Head>, DecodeError> {
         let rest = bytes.strip_prefix(MAGIC).filter(|rest| rest.len() >= 16);
         let mut rest = rest.ok_or(Damaged("it does not begin as a segment"))?;
+
         let version = rest.get_u32_le();
         let crc = rest.get_u32_le();
         let len = { rest }.get_u32_le();
@@ -260,24 +259,26 @@ impl Head {
             VERSION => {}
             _ => return Err(DecodeError::Newer(version)),
         }
+
         let checked = rest.get(..4 + len as usize).filter(|it| crc32fast::hash(it) == crc);
         let head = Head::decode(&checked.ok_or(WRONG_CHECKSUM)?[4..]).map_err(|_| INVALID)?;
         bytes.advance(20 + len as usize);
+
         let is_valid = head.extent.is_valid() && head.steady_ms <= MAX_NUMBER;
         is_valid.then_some(Some(head)).ok_or(INVALID)
     }
 }
 
-/// A link of the chain. Its content stays compressed until it is needed.
+/// A segment of the log. Its content stays compressed until it is needed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Segment {
-    /// The description.
+    /// The header.
     pub head: Head,
     deflated: Bytes,
 }
 
 impl Segment {
-    /// Compresses `content`. Sets the times and the digest of `head` as far as the content has them.
+    /// Builds a segment by compressing `content`. Sets the times and the digest in `head` from the content, and keeps the given ones if the content has none.
     #[must_use]
     pub fn new(mut head: Head, content: &Content) -> Segment {
         let Content { changes, probes, .. } = content;
@@ -288,6 +289,7 @@ impl Segment {
         extent.to_ms = times.max().unwrap_or(extent.to_ms);
         extent.current_ms = probes.last().map_or(extent.current_ms, |it| it.sent_ms);
         head.digest = changes.last().map(|it| Events(it.encoded.clone()).digest()).or(head.digest);
+
         let deflated = Bytes::from(deflate(content).expect("a vector grows"));
         head.content_bytes = content.encoded_len() as u64;
         head.deflated_bytes = deflated.len() as u64;
@@ -306,10 +308,10 @@ impl Segment {
         [&MAGIC[..], &version, &crc, &head, &self.deflated].concat().into()
     }
 
-    /// Removes the first segment from the bytes of an object, and verifies its head.
+    /// Removes the first segment from the bytes of an object, and verifies its header.
     ///
     /// # Errors
-    /// When the bytes are damaged, or have a later format.
+    /// When the bytes are corrupt, or have a later format.
     pub fn take(bytes: &mut Bytes) -> Result<Segment, DecodeError> {
         match Head::take(bytes)? {
             Some(head) if head.deflated_bytes <= bytes.len() as u64 => {
@@ -324,6 +326,7 @@ impl Segment {
         if bytes.get_u32_le() != crc32fast::hash(bytes) {
             return Err(WRONG_CHECKSUM);
         }
+
         let Format1 { cluster, first, last, since, time_ms, changes, leases } =
             inflate(bytes.get_u64_le(), bytes)?;
         let change = |Format1Change { time_ms, is_late, events }| Change {
@@ -332,6 +335,7 @@ impl Segment {
             encoded: Events::from_iter(events).0,
         };
         let changes = changes.into_iter().map(change).collect();
+
         let [start, end] =
             [first, last.wrapping_add(1)].map(|it| Position { revision: it, idle: 0 });
         let [from_ms, to_ms, current_ms] = [time_ms; 3];
@@ -346,7 +350,7 @@ impl Segment {
         (crc32fast::hash(&self.deflated) == self.head.deflated_crc).ok_or(WRONG_CHECKSUM)
     }
 
-    /// Returns a content whose events were verified before.
+    /// Verifies the checksum and decodes the content, but does not validate the events. Use it only if they were validated before.
     pub(super) fn known_content(&self) -> Result<Content, DecodeError> {
         self.check().and_then(|()| inflate(self.head.content_bytes, &self.deflated))
     }
@@ -354,18 +358,21 @@ impl Segment {
     /// Verifies the content, and returns it.
     ///
     /// # Errors
-    /// When it is damaged.
+    /// When the content is corrupt, or does not match the header.
     pub fn content(&self) -> Result<Content, DecodeError> {
         let content = self.known_content()?;
         let extent @ Extent { start, end, since, .. } = self.head.extent;
+
         let is_revision = |(revision, change): (u64, &Change)| {
             let mut events = Events(change.encoded.clone());
             events.take_revision().is_some_and(|it| it.0 == revision) && events.0.is_empty()
         };
+
         let is_complete = match extent.is_hole() {
             true => content.changes.is_empty() && since == extent.last(),
             false => content.changes.len() as u64 == end.revision - start.revision,
         };
+
         let is_valid = is_complete
             && content.probes.iter().all(|it| it.revision < end.revision)
             && (start.revision..).zip(&content.changes).all(is_revision);
@@ -378,6 +385,7 @@ fn deflate(Content { changes, leases, probes }: &Content) -> io::Result<Vec<u8>>
     let mut out = BufWriter::new(DeflateEncoder::new(Vec::new(), Compression::fast()));
     let mut front = Vec::new();
     for change in changes {
+        // Write the protobuf framing and the small fields by hand, so that the events can follow without being copied into a buffer.
         front.clear();
         encode_key(1, WireType::LengthDelimited, &mut front);
         encode_varint(change.encoded_len() as u64, &mut front);
@@ -387,6 +395,7 @@ fn deflate(Content { changes, leases, probes }: &Content) -> io::Result<Vec<u8>>
         out.write_all(&front)?;
         out.write_all(&change.encoded)?;
     }
+
     let rest = Content { changes: Vec::new(), leases: leases.clone(), probes: probes.clone() };
     out.write_all(&rest.encode_to_vec())?;
     out.into_inner()?.finish()

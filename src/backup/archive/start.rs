@@ -1,5 +1,4 @@
-//! Chooses the timeline that an archiver continues or begins: the newest that its source has not
-//! contradicted.
+//! Chooses the timeline that an archiver writes. It continues the newest timeline whose history the source cluster has not contradicted, or else begins a new one.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,24 +9,24 @@ use super::job::Checked;
 use super::layout::{Bucket, Error, Timeline};
 use super::moment::Moment;
 
-/// The retention of a new archive without the flag.
+/// The retention of a new archive if `--retention` is not set.
 const DEFAULT_RETENTION_MS: u64 = 7 * 24 * 3600 * 1000;
 
-/// The reason for a new [`Start`].
+/// The reason why an archiver ends. Its driver then creates a new one from a fresh [`Start`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum End {
-    /// The end of the log must be read again.
+    /// The archiver's view of the log is outdated, so the end of the log must be read again.
     Reopen,
-    /// The log cannot go on after this revision. That leaves a hole, unless it has grown meanwhile.
+    /// The source cannot resume the watch after this revision. That leaves a hole, unless another archiver has extended the log meanwhile.
     Compacted(u64),
     /// The timeline cannot be continued, for this reason.
     Leave(String),
 }
 
-/// The findings of the earlier archivers of a process.
+/// The state that each archiver of a process passes on to its successor.
 #[derive(Clone, Debug, Default)]
 pub struct Known {
-    /// The timelines to which the source does not belong.
+    /// The timelines that were found not to be continuable with this source.
     pub(super) left: BTreeSet<u32>,
     /// A timeline, and a revision at which the source cannot resume.
     pub(super) compacted: Option<(u32, u64)>,
@@ -38,19 +37,19 @@ pub struct Known {
 pub struct Start {
     /// The timeline.
     pub timeline: Timeline,
-    /// The damage at the end of the newest timeline, if it is passed over for that.
+    /// The error for a corrupt object at the end of the newest timeline, which therefore cannot be continued.
     pub damage: Option<Error>,
     pub(super) known: Known,
     pub(super) checked: Checked,
-    /// True if a newer timeline has the same cluster id, so that only a compared revision can tell them apart.
+    /// True if a newer timeline has the same cluster id. The id then does not identify the timeline, so the source must resend its last revision with the same events.
     pub(super) needs_match: bool,
     pub(super) steady_ms: Option<u64>,
-    /// The retention of a new timeline without the flag.
+    /// The retention that a new timeline gets if `--retention` is not set: the longest in the archive.
     pub(super) inherited_ms: Option<u64>,
 }
 
 impl Start {
-    /// Reads the ends of the timelines.
+    /// Lists the latest part of each timeline, and chooses the one to write.
     ///
     /// # Errors
     /// When the bucket fails, or a later release has written to it.
@@ -73,6 +72,7 @@ impl Start {
                 (Timeline::new(bucket, last.unwrap_or(0) + 1), Checked::default(), false)
             }
         };
+
         let inherited_ms = catalogs.iter().map(|it| it.tip?.retention_ms).max();
         Ok(Start {
             timeline,

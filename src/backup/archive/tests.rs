@@ -1,4 +1,4 @@
-//! Tests the format, and the faults that the simulator does not inject: damage, and archives of format 1.
+//! Tests the format, and the cases that the simulator does not cover: corruption, and archives of format 1.
 
 mod memory;
 mod upkeep;
@@ -18,7 +18,7 @@ fn event(revision: u64) -> KeyValue {
     KeyValue { key: "k".into(), mod_revision: revision as i64, ..KeyValue::default() }
 }
 
-/// Returns a timeline with a base at revision 1 and second 1, and further revisions at these seconds.
+/// Returns a timeline with a base backup at revision 1 and second 1, and one more revision at each of these seconds.
 fn timeline(seconds: impl IntoIterator<Item = u64>) -> (Arc<Memory>, Timeline) {
     let memory = Arc::new(Memory::default());
     let timeline = Timeline::new(&(memory.clone() as Arc<dyn Bucket>), 1);
@@ -161,7 +161,7 @@ fn pruning_keeps_an_earlier_base_in_place_of_a_damaged_one() {
     }
 }
 
-/// Returns a segment of format 1 with a revision that arrived at the second of its number.
+/// Returns a segment of format 1 with one revision, whose arrival time in seconds equals the revision.
 fn format_1(revision: u64) -> Bytes {
     let mut change = Vec::new();
     let mut segment = Vec::new();

@@ -1,4 +1,4 @@
-//! Finds the last change of a snapshot of etcd, and looks for it in another snapshot.
+//! Finds the last change in a snapshot of etcd, and looks for it in another snapshot. Snapshots of etcd have no cluster id, so this is how two of them are recognized as having the same history.
 
 use std::io::{Read, Seek, SeekFrom};
 
@@ -9,7 +9,7 @@ use super::reader::{SECTOR_BYTES, bucket, read_meta, read_revision};
 use crate::backup::error::Error;
 use crate::backup::label::Label;
 
-/// A record of the bucket `key`. All members of a cluster store the same bytes.
+/// The last record in etcd's bucket `key`, which holds the history. All members of a cluster store the same bytes for it.
 #[derive(Debug)]
 pub(crate) struct Change {
     revision: u64,
@@ -43,7 +43,7 @@ pub(crate) fn label(mut file: impl Read + Seek) -> Result<Label, Error> {
         None => None,
     };
 
-    // A compaction may have removed the last change.
+    // A compaction may have removed the last change, so the revision is at least the compacted one.
     let written = last_change.as_ref().map_or(1, |change| change.revision);
     let revision = written.max(read_meta(&mut bolt)?.revision());
     Ok(Label { cluster: "etcd".to_owned(), revision, has_hash, last_change })

@@ -5,8 +5,7 @@
 //!                                 └─ merge again ────────> write them
 //! ```
 //!
-//! etcd orders versions by revision, and a view returns the compacted ones by key. So each page is sorted
-//! by itself, and the pages are merged. That takes eight bytes for a version, and copies no value.
+//! etcd orders versions by revision, but a view of the store returns the versions from before the compaction by key. So each page of the view is sorted separately, and the sorted runs are merged. That takes eight bytes for each version, and copies no value.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -34,7 +33,7 @@ const BUCKETS: [&str; 10] = [
     "members_removed",
     "meta",
 ];
-/// The memory of a record that is no version, beside its bytes.
+/// The memory overhead of a lease, user or other record outside the bucket `key`.
 const RECORD_BYTES: usize = 160;
 
 /// The keys and values of the small buckets, by bucket.
@@ -43,7 +42,7 @@ type Records = BTreeMap<(&'static str, Vec<u8>), Vec<u8>>;
 /// Versions in the order of their revisions.
 enum Run {
     Stored(Vec<Version>),
-    /// A [`Version`] takes less memory, but cannot hold every key of etcd.
+    /// Versions of which some exceed mökv's limits. A [`Version`] takes less memory, but cannot hold those.
     Oversized(Vec<KeyValue>),
 }
 
@@ -70,18 +69,18 @@ impl Run {
     }
 }
 
-/// Takes all pages of a view, and then returns the file in steps.
+/// Collects all pages of a view of the store, and then produces the etcd database in bounded steps. A first pass computes its size, and a second pass writes it.
 pub(crate) struct EtcdEncoder {
     runs: Vec<Run>,
     /// The next version of each run in this pass: its revision, the run and the position.
     heads: BinaryHeap<Reverse<(Revision, usize, usize)>>,
-    /// The revision of the last version, and its number within that revision.
+    /// The revision of the last version that was written, and its sub-revision.
     last: (Revision, u64),
-    /// The revision of the store, if a bump may have given it.
+    /// The revision of the store, if it may result from a revision bump and so have no version.
     bumped_to: Option<Revision>,
     /// The records that this pass has yet to visit, and those for the next pass.
     records: [Records; 2],
-    /// The position in [`BUCKETS`].
+    /// The index in [`BUCKETS`] of the bucket that is being written.
     bucket: usize,
     writer: BoltWriter,
     /// The size of the file, once it is counted.
@@ -89,14 +88,14 @@ pub(crate) struct EtcdEncoder {
 }
 
 impl EtcdEncoder {
-    /// Returns the most memory that the encoding of a store takes.
+    /// Returns an upper bound for the memory that encoding a store takes.
     pub(crate) fn memory_bytes(store: &Store) -> usize {
         size_of::<Version>() * store.max_versions()
             + RECORD_BYTES * store.leases().len()
             + 2 * store.auth().memory_bytes()
     }
 
-    /// Begins the file of a store that can be read from the revision `compacted` on.
+    /// Begins the file for a store whose oldest readable revision is `compacted`.
     pub(crate) fn new(meta: &SnapshotMeta, compacted: Revision) -> EtcdEncoder {
         let mut encoder = EtcdEncoder {
             runs: Vec::new(),
@@ -119,7 +118,7 @@ impl EtcdEncoder {
         encoder
     }
 
-    /// Adds a page. etcd has no claims, so a lock stays until its lease ends.
+    /// Adds a page of the view. The claims of locks are dropped because etcd has none, so there a lock stays until its lease ends.
     pub(crate) fn push(&mut self, Page { mut versions, leases, auth, .. }: Page) {
         for lease in leases {
             let record = LeaseRecord { id: lease.id, ttl_s: lease.ttl_s.cast_signed(), left_s: 0 };
@@ -165,8 +164,7 @@ impl EtcdEncoder {
         self.len_bytes
     }
 
-    /// Visits records of about `max_bytes`. Returns the next bytes of the file, which may be none, or
-    /// `None` after its end.
+    /// Encodes about `max_bytes` of records. Returns the next bytes of the file, which may be empty, or `None` after the end of the file.
     pub(crate) fn next(&mut self, max_bytes: usize) -> Option<Bytes> {
         let mut bytes = 0;
         while bytes < max_bytes {
@@ -186,7 +184,7 @@ impl EtcdEncoder {
         Some(self.writer.take())
     }
 
-    /// Frees about `max_items` versions or records. Returns whether none is left.
+    /// Frees about `max_items` versions or records, so that a large encoder can be dropped in steps. Returns true once nothing is left.
     pub(crate) fn shed(&mut self, mut max_items: usize) -> bool {
         while max_items > 0 {
             let record = || self.records.iter_mut().find_map(Records::pop_last).map(|_| 1);
@@ -198,9 +196,13 @@ impl EtcdEncoder {
         false
     }
 
+    /// Ends a pass over all buckets. After the first pass, which only counts, starts the second with the size that is now known.
     fn end_pass(&mut self) {
         let len_bytes = self.writer.finish();
-        if self.len_bytes.replace(len_bytes).is_none() {
+        let is_first_pass = self.len_bytes.is_none();
+        self.len_bytes = Some(len_bytes);
+
+        if is_first_pass {
             self.writer = BoltWriter::new(Some(len_bytes));
             self.bucket = 0;
             self.last = Default::default();
@@ -214,21 +216,24 @@ impl EtcdEncoder {
         let Some(Reverse((revision, run, position))) = self.heads.pop() else {
             return self.visit_bump();
         };
-        self.last = (revision, if revision == self.last.0 { self.last.1 + 1 } else { 0 });
+
+        let sub_revision = if revision == self.last.0 { self.last.1 + 1 } else { 0 };
+        self.last = (revision, sub_revision);
         let mut key = place(revision, self.last.1);
         let mut item = self.runs[run].item(position)?;
+        // etcd marks a delete by a `t` (tombstone) after the revision key.
         if item.version == 0 {
             key.push(b't');
             item.mod_revision = 0;
         }
+
         let len_bytes = item.encoded_len();
         self.writer.push(&key, len_bytes, |out| item.encode(out).expect("the buffer grows"));
         self.advance(run, position + 1);
         Some(len_bytes)
     }
 
-    /// Passes an empty record to the writer if no version has the store's revision, as `etcdutl` does for a bump.
-    /// etcd takes its revision from the last record.
+    /// Writes an empty record at the store's revision if no version has that revision, as `etcdutl` does for a bump. etcd takes its revision from the last record, so it would otherwise start below the bump.
     fn visit_bump(&mut self) -> Option<usize> {
         let revision = self.bumped_to.filter(|revision| *revision > self.last.0)?;
         self.last = (revision, 0);
@@ -243,11 +248,15 @@ impl EtcdEncoder {
             this_pass.first_entry().filter(|it| it.key().0 == bucket)?.remove_entry();
         let len_bytes = value.len();
         self.writer.push(&key.1, len_bytes, |out| out.put_slice(&value));
-        next_pass.extend(self.len_bytes.is_none().then_some((key, value)));
+
+        // The counting pass keeps the record for the writing pass.
+        if self.len_bytes.is_none() {
+            next_pass.insert(key, value);
+        }
         Some(len_bytes)
     }
 
-    /// Makes the version at `position` the head of its run. The last pass frees a run at its end.
+    /// Makes the version at `position` the next one of its run in the merge. In the second pass, a run that is exhausted is freed.
     fn advance(&mut self, run: usize, position: usize) {
         match self.runs[run].revision(position) {
             Some(revision) => self.heads.push(Reverse((revision, run, position))),
@@ -261,7 +270,7 @@ impl EtcdEncoder {
     }
 }
 
-/// Returns etcd's key for the change with this number in a revision.
+/// Returns the key that etcd uses in its bucket `key` for the sub-revision `number` of a revision.
 fn place(revision: Revision, number: u64) -> Vec<u8> {
     [&revision.0.to_be_bytes()[..], b"_", &number.to_be_bytes()].concat()
 }

@@ -1,7 +1,6 @@
-//! Reads what a database of etcd says about its cluster, for a move in place.
+//! Reads the members and alarms from an etcd database, for a migration in place.
 //!
-//! `mokv migrate freeze` raises the alarm CORRUPT for a member that does not exist. etcd applies no write
-//! after that entry, so each database with the alarm has all acknowledged writes.
+//! `mokv migrate freeze` raises the alarm CORRUPT for a member that does not exist. etcd applies no write after that log entry, so every database that has the alarm also has all acknowledged writes.
 //!
 //! ```text
 //!  bucket   key                       value
@@ -23,17 +22,17 @@ use crate::proto::etcdserverpb::{AlarmMember, AlarmType};
 
 /// The member id of the alarm that freezes etcd: "mokvmove" in ASCII.
 pub const FREEZE_MEMBER_ID: u64 = u64::from_be_bytes(*b"mokvmove");
-/// The most bytes of the records in one of these buckets.
+/// The maximum total size of the records in the bucket `members`, `alarm` or `meta`.
 const MAX_BUCKET_BYTES: usize = 1 << 20;
 
-/// The state of a cluster of etcd, as one database has it.
+/// The state of an etcd cluster, as stored in one member's database.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StoredCluster {
-    /// The members, by id.
+    /// The members, sorted by id.
     pub members: Vec<StoredMember>,
     /// The member id and the `AlarmType` of each alarm.
     pub alarms: Vec<(u64, i32)>,
-    /// The index of the last entry of the log that the database has.
+    /// The index of the last Raft log entry that is applied to the database.
     pub consistent_index: u64,
 }
 
@@ -48,7 +47,7 @@ pub struct StoredMember {
     /// The peer URLs.
     #[serde(rename = "peerURLs")]
     pub peer_urls: Vec<String>,
-    /// The member has no vote.
+    /// True if the member is a learner, which has no vote.
     #[serde(default, rename = "isLearner")]
     pub is_learner: bool,
 }
@@ -57,21 +56,25 @@ impl StoredCluster {
     /// Reads a few pages of a snapshot, or of a member's database. It checks no SHA-256.
     ///
     /// # Errors
-    /// When the file is damaged, or not from etcd.
+    /// When the file is corrupt, or not from etcd.
     pub fn read(mut file: impl Read + Seek) -> Result<StoredCluster, Error> {
         let len_bytes = file.seek(SeekFrom::End(0))?;
         let bolt = &mut Bolt::open(file, len_bytes)?;
+
         let mut members: Vec<StoredMember> =
             records(bolt, "members", |_, json| serde_json::from_slice(&json).ok())?;
         members.sort_by_key(|member| member.id);
+
         let alarms = records(bolt, "alarm", |key, _| {
             AlarmMember::decode(key).ok().map(|it| (it.member_id, it.alarm))
         })?;
+
         let indexes = records(bolt, "meta", |key, mut value| match &key[..] {
             b"consistent_index" => value.try_get_u64().ok(),
             _ => Some(0),
         })?;
         let consistent_index = indexes.into_iter().max().unwrap_or(0);
+
         Ok(StoredCluster { members, alarms, consistent_index })
     }
 
@@ -81,7 +84,7 @@ impl StoredCluster {
         self.members.iter().filter(|member| !member.is_learner).count()
     }
 
-    /// Returns true if the database has the alarm of a freeze.
+    /// Returns true if the database has the alarm that `mokv migrate freeze` raises.
     #[must_use]
     pub fn is_frozen(&self) -> bool {
         self.alarms.contains(&(FREEZE_MEMBER_ID, AlarmType::Corrupt.into()))

@@ -1,13 +1,11 @@
-//! Reads the log of etcd, as far as a start needs it: the member's id, and whether a freeze still holds.
+//! Reads etcd's write-ahead log, as far as a migration in place needs it: the member's id, and whether the alarm that `mokv migrate freeze` raised still blocks writes.
 //!
 //! ```text
 //!   file     frames, then zeros
 //!   frame    length u56, 0x80 + padding u8, a `walpb.Record`, padding to 8 bytes
 //! ```
 //!
-//! etcd commits its database up to 100 ms after an entry. So a database may have the alarm although etcd
-//! has lifted it and acknowledged writes. A majority has that entry in its logs. No data comes from the
-//! log, and its checksums are not verified.
+//! etcd commits its database up to 100 ms after it applies an entry. So a database may still have the alarm although etcd has cleared it and acknowledged writes since. A majority of the members then has the clearing entry in their logs. No keys are taken from the log, so its checksums are not verified.
 
 use std::io::{self, Read};
 
@@ -18,9 +16,9 @@ use super::FREEZE_MEMBER_ID;
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::{AlarmRequest, AlarmType};
 
-/// The most bytes of a record. etcd's requests have 1.5 MiB by default.
+/// The maximum size of a record. etcd limits a request to 1.5 MiB by default.
 const MAX_RECORD_BYTES: u64 = 256 << 20;
-/// A torn write leaves whole sectors of zeros.
+/// The size of a disk sector. A torn write leaves whole sectors of zeros, which distinguishes it from corruption.
 const SECTOR_BYTES: usize = 512;
 
 /// The kinds of records.
@@ -29,21 +27,21 @@ const ENTRY: i64 = 2;
 const STATE: i64 = 3;
 const SNAPSHOT: i64 = 5;
 
-/// The summary of some consecutive files of a log.
+/// A summary of consecutive files of etcd's write-ahead log.
 #[derive(Debug, Default)]
 pub struct EtcdLog {
-    /// The id of the member that has written them, or 0.
+    /// The id of the member that wrote the log, or 0 if it is unknown.
     pub member: u64,
-    /// The last index that the database has.
+    /// The index of the last entry that is applied to the database.
     applied: u64,
     state: HardState,
     /// The index of the last snapshot.
     snapshot: u64,
-    /// The first entry after `applied` that lifts the alarm, unless it is known to have let no write in.
+    /// The index of the first entry after `applied` that clears the freeze alarm. It is reset if the alarm was raised again and committed with no write in between.
     lifted: Option<u64>,
-    /// The entry that has raised the alarm again, with no write since `lifted`.
+    /// The index of the entry that raised the alarm again, with no write since `lifted`.
     raised: Option<u64>,
-    /// A write has been logged while the alarm was lifted.
+    /// True if a write was logged while the alarm was cleared.
     has_writes: bool,
     is_torn: bool,
     is_damaged: bool,
@@ -76,7 +74,7 @@ struct Entry {
     data: Bytes,
 }
 
-/// The requests of `etcdserverpb.InternalRaftRequest` that change the alarm, or that it stops.
+/// The part of `etcdserverpb.InternalRaftRequest` that matters here: requests that change an alarm, and the writes that the alarm blocks.
 #[derive(Message)]
 struct Request {
     #[prost(oneof = "Change", tags = "4, 5, 6, 7, 8, 9, 10")]
@@ -102,7 +100,7 @@ enum Change {
 }
 
 impl EtcdLog {
-    /// Begins the log of a database with this consistent index.
+    /// Begins reading the log that belongs to a database with this consistent index.
     #[must_use]
     pub fn after(applied: u64) -> EtcdLog {
         EtcdLog { applied, ..EtcdLog::default() }
@@ -111,9 +109,11 @@ impl EtcdLog {
     /// Reads the next file.
     ///
     /// # Errors
-    /// When the file cannot be read. Damage is no error, but such a log proves nothing.
+    /// When the file cannot be read. Corruption is not an error, but [`keeps_freeze`](Self::keeps_freeze) and [`is_restored`](Self::is_restored) return false afterwards.
     pub fn read(&mut self, mut file: impl Read) -> io::Result<()> {
+        // Only the last file may end with a torn write.
         self.is_damaged |= self.is_torn;
+
         let mut offset = 0;
         while !self.is_damaged && !self.is_torn {
             let mut header = [0; 8];
@@ -121,6 +121,8 @@ impl EtcdLog {
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => break,
                 result => result?,
             }
+
+            // Zeros follow the last frame. The low 56 bits are the length, and the next 3 bits the padding.
             let frame @ 1.. = u64::from_le_bytes(header) else { break };
             let len_bytes = frame << 8 >> 8;
             let padding = frame >> 56 & 7;
@@ -128,10 +130,12 @@ impl EtcdLog {
                 self.is_damaged = true;
                 break;
             }
+
             let mut bytes = Vec::with_capacity((len_bytes + padding) as usize);
             file.by_ref().take(len_bytes + padding).read_to_end(&mut bytes)?;
             let bytes = Bytes::from(bytes);
             offset += header.len();
+
             self.is_torn = (bytes.len() as u64) < len_bytes;
             if !self.is_torn && self.add(bytes.slice(..len_bytes as usize)).is_err() {
                 self.is_torn = has_empty_sector(&bytes, offset);
@@ -142,17 +146,16 @@ impl EtcdLog {
         Ok(())
     }
 
-    /// Returns true if the log has only what `etcdutl snapshot restore` writes: a snapshot of term 1. etcd
-    /// writes nothing to the database before it is elected in a later term.
+    /// Returns true if the log has only what `etcdutl snapshot restore` writes: a snapshot at term 1. The database is then unchanged since the restore, because etcd writes nothing to it before a leader is elected in a later term.
     #[must_use]
     pub fn is_restored(&self) -> bool {
         self.state.term == 1 && self.snapshot > 0 && !self.is_damaged && !self.is_torn
     }
 
-    /// Returns true if the database has all writes of this log, and keeps its alarm.
+    /// Returns true if the database has all writes of this log, and the log does not clear its freeze alarm.
     #[must_use]
     pub fn keeps_freeze(&self) -> bool {
-        // A snapshot from the leader may be about to replace the database.
+        // If the log has a snapshot beyond the database, that snapshot from the leader may be about to replace the database.
         self.lifted.is_none() && self.snapshot <= self.applied && !self.is_damaged
     }
 
@@ -165,7 +168,8 @@ impl EtcdLog {
             SNAPSHOT => self.snapshot = self.snapshot.max(u64::decode(data)?),
             _ => {}
         }
-        // etcd 3.4 stores its consistent index only with a write, so an earlier thaw may follow that index.
+
+        // etcd 3.4 stores its consistent index only together with a write, so the entries after that index may clear an earlier freeze. That is harmless once a new freeze is committed with no write in between.
         if self.raised.take_if(|index| *index <= self.state.commit).is_some() {
             self.lifted = None;
         }
@@ -173,13 +177,17 @@ impl EtcdLog {
     }
 
     fn append(&mut self, Entry { kind, index, data }: Entry) {
-        // An entry replaces those from its index on.
-        self.raised.take_if(|it| *it >= index);
-        self.has_writes &= self.lifted.take_if(|it| *it >= index).is_none();
+        // An entry overwrites all entries from its index on, so forget what those did.
+        self.raised.take_if(|raised_at| *raised_at >= index);
+        if self.lifted.take_if(|cleared_at| *cleared_at >= index).is_some() {
+            self.has_writes = false;
+        }
+
         if index <= self.applied || kind != 0 {
             return;
         }
-        // Requests of the v2 API have another type.
+
+        // Requests of etcd's v2 API have another message type, and are ignored.
         match Request::decode(data).unwrap_or_default().change {
             Some(Change::Alarm(it))
                 if (it.member_id, it.alarm()) == (FREEZE_MEMBER_ID, AlarmType::Corrupt) =>
@@ -197,7 +205,7 @@ impl EtcdLog {
     }
 }
 
-/// Returns whether the bytes at this offset of a file are all zeros within one sector.
+/// Returns true if `bytes`, which begin at `offset` in the file, are all zeros within at least one disk sector.
 fn has_empty_sector(bytes: &[u8], offset: usize) -> bool {
     let (first, rest) = bytes.split_at(bytes.len().min(SECTOR_BYTES - offset % SECTOR_BYTES));
     rest.chunks(SECTOR_BYTES).chain([first]).any(|part| part.iter().all(|byte| *byte == 0))

@@ -26,9 +26,9 @@ pub use frozen::{FREEZE_MEMBER_ID, StoredCluster, StoredMember};
 pub use log::EtcdLog;
 pub(crate) use reader::{Head, Reader, inspect};
 
-/// The version of etcd whose API this is. etcd's Go client refuses a cluster that is two releases behind it.
+/// The version of etcd whose API mökv reports. etcd's Go client rejects a cluster that is two releases older than the client.
 pub const ETCD_VERSION: &str = "3.7.0";
-/// The version of etcd's storage that a snapshot states. etcd refuses one that is newer than itself.
+/// The storage version that is written into snapshots for etcd. etcd rejects a snapshot whose version is newer than its own.
 pub const ETCD_STORAGE_VERSION: &str = "3.6.0";
 
 /// A lease, as etcd stores it.

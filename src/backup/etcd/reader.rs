@@ -1,7 +1,6 @@
 //! Converts a snapshot of etcd 3.4 to 3.7 to the parts of a backup.
 //!
-//! The bucket `key` is the history, in order. It may still have what a compaction was to remove, and versions
-//! beyond mökv's limits. The plan decides on those.
+//! etcd's bucket `key` holds the history in the order of revisions. It may still contain versions that an unfinished compaction was to remove, and versions beyond mökv's limits. The reader passes those on, and the restore plan decides what to do with them.
 
 use std::io::{Read, Seek, SeekFrom};
 
@@ -22,26 +21,26 @@ use crate::storage::SnapshotPart;
 use crate::store::Auth;
 use crate::types::{AuthPart, ClusterId, Lease, MAX_BUMPED_REVISION, Role, SnapshotMeta, User};
 
-/// The newest version of etcd whose files are known.
+/// The newest version of etcd, as major and minor, whose files can be read.
 const NEWEST: (u32, u32) = (3, 7);
-/// The size of a database is a multiple of this.
+/// The size of an etcd database is always a multiple of this, so a remainder indicates an appended SHA-256.
 pub(super) const SECTOR_BYTES: u64 = 512;
 
-/// The facts about a file that are not in its history.
+/// Everything that is known about an etcd file before its history is read.
 #[derive(Default)]
 pub(crate) struct Head {
-    /// All counts but that of the keys.
+    /// The counts of leases, users and roles. The keys are not counted yet.
     pub(crate) contents: Contents,
     pub(crate) warnings: Vec<String>,
     /// The size of the file without its SHA-256.
     pub(crate) bytes: u64,
     pub(crate) compaction: Compaction,
     pub(crate) auth_revision: u64,
-    /// The reason why a store cannot hold the users and roles.
+    /// The reason why mökv's store cannot hold the file's users and roles, if it cannot.
     pub(crate) auth_excess: Option<String>,
 }
 
-/// The revisions of the last compaction that was begun, and of the last one that has ended.
+/// The revisions of the last compaction that etcd scheduled, and of the last one that it finished.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Compaction {
     scheduled: u64,
@@ -54,21 +53,21 @@ impl Compaction {
         self.scheduled.max(self.finished)
     }
 
-    /// Returns whether the compaction of a bump has yet to run. `etcdutl` schedules it, and etcd's start runs it.
+    /// Returns true if the compaction that belongs to a revision bump has not run yet. `etcdutl` schedules it, and etcd runs it at its next start.
     pub(crate) fn awaits(self, bumped_to: Option<u64>) -> bool {
         bumped_to == Some(self.scheduled) && self.finished != self.scheduled
     }
 }
 
-/// Returns the parts of a file. Their header is blank: the plan fills it in.
+/// Reads an etcd file as a sequence of snapshot parts. The header part is blank, because the restore plan fills it in.
 pub(crate) struct Reader<R> {
     bolt: Bolt<R>,
     bytes: u64,
     revision: u64,
     bumped_to: Option<u64>,
-    /// The parts that come before the items, and the number of those that were returned.
+    /// The header, auth and lease parts, which precede the keys, and how many of them this pass has returned.
     front: (Vec<SnapshotPart>, usize),
-    /// `None` after the footer.
+    /// The position in the history. `None` before the first pass, and once the footer was returned.
     history: Option<History>,
 }
 
@@ -77,13 +76,12 @@ struct History {
     cursor: Cursor,
     /// The revision of the last record that was read.
     revision: u64,
-    /// The revision of the last such record that is a bump.
+    /// The revision of the last bump record that was read.
     bumped_to: Option<u64>,
 }
 
 impl<R: Read + Seek> Reader<R> {
-    /// Reads all but the history, within `max_memory_bytes`. With `skips_hash`, a missing or wrong
-    /// SHA-256 is only a warning.
+    /// Reads everything except the history, using at most `max_memory_bytes`. With `skips_hash`, a missing or wrong SHA-256 is only a warning.
     pub(crate) fn open(
         mut file: R,
         skips_hash: bool,
@@ -92,6 +90,7 @@ impl<R: Read + Seek> Reader<R> {
     ) -> Result<(Reader<R>, Head), Error> {
         let len_bytes = file.seek(SeekFrom::End(0))?;
         let mut bolt = Bolt::open(file, len_bytes)?;
+
         let warning = match check_hash(bolt.file(), len_bytes, progress) {
             Err(Error::NoHash) if skips_hash => Some(
                 "the file has no SHA-256, so damaged values are not detected; a member's db file \
@@ -107,18 +106,21 @@ impl<R: Read + Seek> Reader<R> {
              lack the last commit",
         );
         let warnings = warning.into_iter().chain(lost_commit).map(str::to_owned).collect();
+
         let bytes = len_bytes - len_bytes % SECTOR_BYTES;
         let compaction = read_meta(&mut bolt)?;
         let mut head = Head { warnings, bytes, compaction, ..Head::default() };
         let leases = read_leases(&mut bolt, max_memory_bytes)?;
         head.contents.leases = leases.len() as u64;
         let auth = read_auth(&mut bolt, &mut head, max_memory_bytes)?;
+
         let cluster = ClusterId(0);
         let meta = SnapshotMeta::default();
         let mut front = vec![SnapshotPart::Header { cluster, meta, compacted: None, keys: 0 }];
         front.extend(auth.into_iter().map(SnapshotPart::Auth));
         front.extend(leases.chunks(PART_LEASES).map(|part| SnapshotPart::Leases(part.to_vec())));
-        // A compaction may have removed the last change.
+
+        // A compaction may have removed the last change, so the revision is at least the compacted one.
         let revision = compaction.revision().max(1);
         Ok((
             Reader { bolt, bytes, revision, bumped_to: None, front: (front, 0), history: None },
@@ -126,12 +128,12 @@ impl<R: Read + Seek> Reader<R> {
         ))
     }
 
-    /// Returns the revision of the file, once a pass has ended.
+    /// Returns the file's last revision. It is only valid after a complete pass.
     pub(crate) fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// Returns the revision of the last bump, once a pass has ended.
+    /// Returns the revision of the last revision bump in the file. It is only valid after a complete pass.
     pub(crate) fn bumped_to(&self) -> Option<u64> {
         self.bumped_to
     }
@@ -139,7 +141,8 @@ impl<R: Read + Seek> Reader<R> {
 
 impl<R: Read + Seek> PartReader for Reader<R> {
     fn rewind(&mut self) -> Result<(), Error> {
-        (self.front.1, self.history) = (0, Some(History::open(&mut self.bolt)?));
+        self.history = Some(History::open(&mut self.bolt)?);
+        self.front.1 = 0;
         Ok(())
     }
 
@@ -148,6 +151,7 @@ impl<R: Read + Seek> PartReader for Reader<R> {
             self.front.1 += 1;
             return Ok(Some(part.clone()));
         }
+
         let Some(history) = &mut self.history else { return Ok(None) };
         let mut items = Vec::new();
         let start = self.bolt.read_bytes(&history.cursor);
@@ -156,10 +160,15 @@ impl<R: Read + Seek> PartReader for Reader<R> {
         {
             items.push(item);
         }
+
         self.revision = self.revision.max(history.revision);
         self.bumped_to = self.bumped_to.max(history.bumped_to);
-        self.history.take_if(|_| items.is_empty());
-        Ok(Some(if items.is_empty() { SnapshotPart::Footer } else { SnapshotPart::Items(items) }))
+
+        if items.is_empty() {
+            self.history = None;
+            return Ok(Some(SnapshotPart::Footer));
+        }
+        Ok(Some(SnapshotPart::Items(items)))
     }
 
     fn read_bytes(&self) -> u64 {
@@ -177,7 +186,7 @@ impl History {
         let (revision, is_delete, value) = loop {
             let Some((at, value)) = bolt.next(&mut self.cursor)? else { return Ok(None) };
             let (revision, is_delete) = read_revision(&at, "key")?;
-            // A restore raises the revision with an empty record, the first of its revision.
+            // A restore bumps the revision by writing an empty record as the first of a new revision. That record is not a change.
             let is_bump = value.is_empty() && !is_delete && revision > self.revision;
             self.revision = revision;
             if !is_bump {
@@ -185,6 +194,7 @@ impl History {
             }
             self.bumped_to = Some(revision);
         };
+
         let mod_revision = revision.cast_signed();
         let item = KeyValue::decode(value).ok().filter(|item| !item.key.is_empty());
         let item = match item.ok_or(Error::Record("key"))? {
@@ -215,12 +225,13 @@ pub(crate) fn inspect(mut file: impl Read + Seek) -> Result<Inspected, Error> {
     while let Some(item) = history.next(&mut bolt)? {
         oversized.add(&item);
     }
+
     let revision = history.revision.max(compacted).max(1);
     let oversized = oversized.example().map(|it| it.0.clone());
     Ok(Inspected { revision, compacted, kind: Kind::Etcd, oversized })
 }
 
-/// Opens a bucket. etcd creates all of them at its first start.
+/// Opens a bbolt bucket. A missing one is an error, because etcd creates all of them at its first start.
 pub(super) fn bucket(
     bolt: &mut Bolt<impl Read + Seek>,
     name: &'static str,
@@ -239,6 +250,7 @@ fn check_hash(
         SHA256_OUTPUT_LEN => len_bytes - SHA256_OUTPUT_LEN as u64,
         _ => return Err(Error::Length),
     };
+
     let mut digest = Context::new(&SHA256);
     let mut piece = vec![0; PIECE_BYTES.min(total) as usize];
     file.rewind()?;
@@ -248,11 +260,12 @@ fn check_hash(
         digest.update(&piece);
         progress("verifying", done, total);
     }
+
     file.read_exact(&mut expected)?;
     if digest.finish().as_ref() == expected { Ok(()) } else { Err(Error::Hash) }
 }
 
-/// Checks the version of the schema. Returns the state of the compaction.
+/// Reads the bucket `meta`: checks etcd's storage version, and returns the state of the compaction.
 pub(super) fn read_meta(bolt: &mut Bolt<impl Read + Seek>) -> Result<Compaction, Error> {
     let mut cursor = bucket(bolt, "meta")?;
     let mut compaction = Compaction::default();
@@ -281,7 +294,7 @@ pub(super) fn read_meta(bolt: &mut Bolt<impl Read + Seek>) -> Result<Compaction,
     Ok(compaction)
 }
 
-/// Returns the revision of a change, and whether that is a delete.
+/// Parses a key of etcd's history. Returns its revision, and whether it marks a delete.
 pub(super) fn read_revision(mut bytes: &[u8], bucket: &'static str) -> Result<(u64, bool), Error> {
     let is_delete = match (bytes.get(8), bytes.get(17..)) {
         (Some(b'_'), Some(mark @ (b"" | b"t"))) => !mark.is_empty(),
@@ -296,8 +309,7 @@ pub(super) fn read_revision(mut bytes: &[u8], bucket: &'static str) -> Result<(u
     }
 }
 
-/// Returns the leases by id. As at a start of etcd, each has its whole time to live again, or what
-/// was left at its last checkpoint.
+/// Returns the leases, sorted by id. As after a restart of etcd, each gets its whole TTL again, or what was left at its last checkpoint.
 fn read_leases(bolt: &mut Bolt<impl Read + Seek>, max_bytes: usize) -> Result<Vec<Lease>, Error> {
     let mut cursor = bucket(bolt, "lease")?;
     let mut leases = Vec::new();
@@ -316,7 +328,7 @@ fn read_leases(bolt: &mut Bolt<impl Read + Seek>, max_bytes: usize) -> Result<Ve
     Ok(leases)
 }
 
-/// Returns the users and roles, and notes them in `head`.
+/// Returns the users and roles as snapshot parts, and records their counts in `head`.
 fn read_auth(
     bolt: &mut Bolt<impl Read + Seek>,
     head: &mut Head,
@@ -329,25 +341,29 @@ fn read_auth(
         match (&key[..], &value[..]) {
             (b"authEnabled", [flag @ (0 | 1)]) => contents.auth_enabled = *flag == 1,
             (b"authRevision", [0, _, _, _, _, _, _, _]) => revision = value.get_u64(),
-            // Damage must not turn access control off.
+            // Reject anything unexpected, because corruption must not turn access control off.
             _ => return Err(Error::Record("auth")),
         }
     }
+
     let users = read_named(bolt, "authUsers", max_bytes, |user: &authpb::User| &user.name)?;
     let roles = read_named(bolt, "authRoles", max_bytes, |role: &authpb::Role| &role.name)?;
     contents.users = users.len() as u64;
     contents.roles = roles.len() as u64;
     let is_enabled = contents.auth_enabled;
     head.auth_revision = revision;
+
     let cause = match Auth::import(is_enabled, revision, users.clone(), roles.clone()) {
         Ok(auth) => return Ok(auth.parts()),
         Err(cause) => head.auth_excess.insert(cause),
     };
-    // Only a file for etcd gets this part.
+
+    // mökv cannot hold these users and roles, so a restore into mökv is rejected later. They are passed on unchanged for a conversion to a file for etcd.
     let mut part = AuthPart { is_enabled, revision, ..AuthPart::default() };
     let invalid =
         |_| Error::Limit(format!("{cause}; change this in etcd, and save a new snapshot"));
     let text = |name: Bytes| String::from_utf8(name.into()).map_err(invalid);
+
     for authpb::User { name, password, roles, options } in users {
         let no_password = options.is_some_and(|options| options.no_password);
         part.users.push(User { name: text(name)?, password, roles, no_password, id: 0 });
@@ -358,7 +374,7 @@ fn read_auth(
     Ok(vec![part])
 }
 
-/// Returns the records of a bucket whose keys are their names.
+/// Decodes all records of a bbolt bucket, and checks that the key of each equals the name in it.
 fn read_named<T: Message + Default>(
     bolt: &mut Bolt<impl Read + Seek>,
     name: &'static str,

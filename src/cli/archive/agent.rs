@@ -1,4 +1,4 @@
-//! Sends the requests of `object_store` through ureq, which spares the program a second HTTP client.
+//! Sends the HTTP requests of `object_store` through ureq, so that the program needs no second HTTP client.
 
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -20,29 +20,30 @@ use crate::backup::archive::RemoteClock;
 use crate::cli::exit::warning;
 use crate::cli::quoting::shown;
 
-/// The most requests at a time.
+/// The maximum number of concurrent requests.
 pub(super) const MAX_REQUESTS: usize = 16;
-/// The longest wait for a connection, and for the next bytes on one.
+/// The timeout for establishing a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The timeout for a connection on which no bytes move.
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(20);
-/// The longest body of a response: that of the largest segment.
+/// The maximum size of a response body, which is the size of the largest possible segment.
 const MAX_BODY_BYTES: u64 = 3 << 30;
-/// A request to a bucket has one of these headers, and a request for credentials has none.
+/// Headers that identify a request to the bucket. Requests to a credential service have neither.
 const BUCKET_HEADERS: [&str; 2] = ["x-amz-date", "x-ms-version"];
 
-/// Returns the longest wait for the next bytes of the response to a query.
+/// Returns the read timeout for the response to a request with this query string.
 pub(super) type ReadTimeout = fn(query: &str, is_archiver: bool) -> Duration;
-/// Returns the error for the status and the body with which a service for credentials has refused.
+/// Builds the error message from the status and body with which a credential service rejected a request.
 pub(super) type TokenRefusal = fn(StatusCode, &str) -> String;
 
 /// The reason why a command opens a bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Purpose {
-    /// An archiver repeats its work by itself, and must notice a failure soon.
+    /// For an archiver, which retries on its own and must detect failures quickly.
     Archive,
-    /// A check reports an outage at once.
+    /// For a status check, which reports an outage at once.
     Monitor,
-    /// A restore, or another command that outlasts an outage.
+    /// For a restore or another reading command, which retries during an outage.
     Read,
 }
 
@@ -85,13 +86,13 @@ impl Agent {
         })
     }
 
-    /// Sends the requests for these services of credentials past any proxy.
+    /// Makes requests to these URLs of credential services bypass any proxy.
     pub(super) fn bypassing(mut self, urls: impl IntoIterator<Item = String>) -> Agent {
         urls.into_iter().for_each(|url| self.proxies.bypass(&url));
         self
     }
 
-    /// Sends a request, and repeats it during an outage. `object_store` only repeats it within a second.
+    /// Sends a request. For a reading command, retries it during an outage, which the short backoff of `object_store` would not cover.
     fn send(&self, request: &Request<Bytes>) -> Result<HttpResponse, HttpError> {
         loop {
             let (outcome, result) = self.attempt(request);
@@ -113,16 +114,17 @@ impl Agent {
         }
     }
 
-    /// Sends a request once. Fails if `object_store` would misread the response.
+    /// Sends a request once, and classifies the outcome. Turns a response into an error if `object_store` would misinterpret it.
     fn attempt(&self, request: &Request<Bytes>) -> (Outcome, Result<Response<Vec<u8>>, HttpError>) {
-        // Each request of an archive can be repeated, which the kind `Request` allows.
+        // Every request of an archive is safe to retry, so most failures get the kind `Request`, which `object_store` retries.
         let failure = |kind, text: String| {
             let route = self.proxies.describe(request.uri()).map(|it| format!(" (through {it})"));
             Err(HttpError::new(kind, io::Error::other(text + &route.unwrap_or_default())))
         };
+
         let response = match self.exchange(request) {
             Ok(response) => response,
-            // The text would have the query, with a SAS token or the token of a role.
+            // Hide ureq's message: it contains the query string, which may have a SAS token or the token of a role.
             Err(ureq::Error::BadUri(_)) => {
                 let error = failure(HttpErrorKind::InvalidRequest, "invalid URL".to_owned());
                 return (Outcome::Elsewhere, error);
@@ -170,14 +172,14 @@ impl Agent {
         let response = match head.method {
             http::Method::PUT | http::Method::POST => self.run(head, &body[..]),
             _ => {
-                // ureq takes the header for a body. Azure signs a length of 0 like a missing one.
+                // ureq would expect a body if this header were set. Removing it keeps the signature valid, because Azure signs a length of 0 like a missing one.
                 head.headers.remove(http::header::CONTENT_LENGTH);
                 self.run(head, ())
             }
         };
 
         let (head, mut body) = response?.into_parts();
-        // The services for credentials have other clocks.
+        // Use only the bucket's dates, because credential services have their own clocks.
         let date = head.headers.get(http::header::DATE).filter(|_| is_for_bucket(request));
         let parser = jiff::fmt::rfc2822::DateTimeParser::new();
         if let Some(date) = date.and_then(|header| parser.parse_timestamp(header).ok()) {
@@ -209,7 +211,7 @@ fn is_for_bucket(request: &Request<Bytes>) -> bool {
     BUCKET_HEADERS.iter().any(|name| request.headers().contains_key(*name))
 }
 
-/// Returns whether S3 has given up a slow connection, which it reports as a bad request.
+/// Returns true if S3 has timed out a slow connection, which it reports with status 400.
 fn is_request_timeout(response: &Response<Vec<u8>>) -> bool {
     answers::element(&String::from_utf8_lossy(response.body()), "Code") == Some("RequestTimeout")
 }

@@ -1,21 +1,20 @@
-//! Tells the answers of a bucket from those of another server, such as a proxy's page about an outage.
+//! Distinguishes the responses of a bucket from those of another server, such as a proxy's error page.
 //!
-//! `object_store` takes any XML or HTML for an empty listing, and any 404 for a missing object. A restore would
-//! then end early, and `verify` would call intact objects missing or damaged.
+//! `object_store` treats any XML or HTML as an empty listing, and any 404 as a missing object. Without these checks, a restore would end early, and `mokv archive verify` would report intact objects as missing or corrupt.
 
 use http::header::{CONTENT_LENGTH, CONTENT_RANGE, RANGE};
 use http::{Method, Request, Response, StatusCode};
 
-/// Amazon S3, Azure and most servers with their APIs put one of these headers into each answer.
+/// Amazon S3, Azure and most servers with their APIs put one of these headers into each response.
 const REQUEST_IDS: [&str; 2] = ["x-amz-request-id", "x-ms-request-id"];
-/// The query by which a request asks for a listing, and the root element of the answer.
+/// For S3 and for Azure: the query parameter that requests a listing, and the root element of the XML response.
 const LISTINGS: [(&str, &str); 2] =
     [("list-type=2", "ListBucketResult"), ("comp=list", "EnumerationResults")];
 
-/// The first bytes of the marker, of a segment or a pack, and of a base, which is compressed with gzip.
+/// The possible first bytes of an archive's objects: the marker object, a segment or pack, and a gzipped base backup.
 const OBJECT_STARTS: [&[u8]; 3] = [b"mokv", b"MOKV", b"\x1f\x8b"];
 
-/// Returns whether `response` is a bucket's whole answer to `request`.
+/// Returns true if `response` comes from the bucket, and is a complete response to `request`.
 pub(super) fn is_own<T>(request: &Request<T>, response: &Response<Vec<u8>>) -> bool {
     let headers = response.headers();
     let body = response.body();
@@ -33,13 +32,13 @@ pub(super) fn is_own<T>(request: &Request<T>, response: &Response<Vec<u8>>) -> b
             && range_bytes(response) == Some(body.len());
     }
 
-    // No object of an archive begins like XML or HTML, and an upload or a delete returns no body.
+    // No object of an archive begins like XML or HTML, and the response to an upload or a delete has no body.
     let start = body.trim_prefix("\u{feff}".as_bytes()).trim_ascii_start();
     let is_page = start.starts_with(b"<");
     match *request.method() {
         Method::POST => true,
         Method::GET => {
-            // A page may come from a static host with all headers of an object, or even from another bucket.
+            // Headers alone prove nothing: an HTML page from a static host, or even from another bucket, has all headers of an object. So check the body too.
             let is_object = OBJECT_STARTS.iter().any(|start| body.starts_with(start));
             let is_damaged_object = has_id && !is_page && !body.is_empty();
             headers.contains_key(CONTENT_LENGTH) && (is_object || is_damaged_object)
@@ -48,12 +47,12 @@ pub(super) fn is_own<T>(request: &Request<T>, response: &Response<Vec<u8>>) -> b
     }
 }
 
-/// Returns the text of an element in the XML of an answer.
+/// Returns the text of the first XML element with this name in a response body.
 pub(super) fn element<'a>(body: &'a str, name: &str) -> Option<&'a str> {
     Some(body.split_once(&format!("<{name}>"))?.1.split_once('<')?.0)
 }
 
-/// Returns whether the element `root` is closed, and whether a page that is not the last leads to the next.
+/// Returns true if a listing is not cut off: its element `root` is closed, and it has a continuation token if more pages follow.
 fn is_whole_listing(body: &str, root: &str) -> bool {
     let is_closed = body.rsplit_once(root).is_some_and(|(before, after)| {
         let opening = before.rsplit('<').next().unwrap_or_default();
@@ -65,7 +64,7 @@ fn is_whole_listing(body: &str, root: &str) -> bool {
     is_closed && (has_next || element(body, "IsTruncated") != Some("true"))
 }
 
-/// Returns the length of the range that a response claims to have.
+/// Returns the length of the range in a response's `Content-Range` header.
 fn range_bytes(response: &Response<Vec<u8>>) -> Option<usize> {
     let range = response.headers().get(CONTENT_RANGE)?.to_str().ok()?.trim();
     let (first, last) = range.strip_prefix("bytes ")?.split_once('/')?.0.split_once('-')?;

@@ -16,10 +16,10 @@ use super::agent::{Agent, STALL_TIMEOUT};
 use super::answers::element;
 use super::remote::{Provider, Store, check_endpoint, settings, status_and_code};
 
-/// The operations that may be silent for longer than `STALL_TIMEOUT`, and Azure's limits for them in seconds.
+/// The operations that may send nothing for longer than `STALL_TIMEOUT`, with Azure's time limit for each in seconds.
 const SLOW_OPERATIONS: [(&str, u64); 3] =
     [("comp=list", 30), ("comp=blocklist", 60), ("comp=batch", 120)];
-/// The time for Azure's answer to arrive after such a limit.
+/// The extra time for Azure's response to arrive after an operation has reached its time limit.
 const ANSWER_MARGIN: Duration = Duration::from_secs(5);
 /// The kinds of credentials in the order of their precedence, and the settings that each needs.
 const CREDENTIALS: [(&str, &[Key]); 4] = [
@@ -49,7 +49,7 @@ fn open(container: &str, agent: Agent, retry: RetryConfig) -> Result<Store, Stri
 
 fn key_of(variable: &str) -> Option<Key> {
     match variable {
-        // `object_store` lacks these two names of Azure's command line.
+        // `object_store` does not recognize these two variables of the Azure CLI.
         "azure_storage_account" => Some(Key::AccountName),
         "azure_storage_key" => Some(Key::AccessKey),
         "identity_endpoint" => Some(Key::MsiEndpoint),
@@ -57,13 +57,12 @@ fn key_of(variable: &str) -> Option<Key> {
     }
 }
 
-/// Checks the settings, and chooses the kind of credentials. Without that choice, `object_store` would
-/// fall back on the metadata service.
+/// Checks the settings, and chooses the kind of credentials. Without an explicit choice, `object_store` would fall back on the metadata service.
 fn configure(settings: Vec<(Key, String)>) -> Result<MicrosoftAzureBuilder, String> {
     let mut builder = MicrosoftAzureBuilder::new();
     for (key, value) in settings {
         check(key, &value)?;
-        // The portal and AKS end these with a slash, and `object_store` adds its own.
+        // The Azure portal and AKS end these URLs with a slash, and `object_store` would append a second one.
         let is_url = matches!(key, Key::Endpoint | Key::AuthorityHost);
         builder =
             builder.with_config(key, if is_url { value.trim_end_matches('/') } else { &value });
@@ -86,7 +85,7 @@ fn configure(settings: Vec<(Key, String)>) -> Result<MicrosoftAzureBuilder, Stri
     Ok(builder.with_credential_type(*kind))
 }
 
-/// Refuses a malformed value without showing it.
+/// Rejects a malformed setting. The error omits the value, which may be a secret.
 fn check(key: Key, value: &str) -> Result<(), String> {
     let is_token = |pairs: Vec<(String, String)>| {
         pairs.iter().any(|(name, _)| name == "sig")
@@ -108,17 +107,18 @@ fn check(key: Key, value: &str) -> Result<(), String> {
     }
 }
 
-/// Decides by the code, because Azure gives one status to many causes. Only a missing blob may count as
-/// `NotFound`, and only an existing one as `AlreadyExists`: an archiver acts on both.
+/// Converts an error response of Azure to an `io::Error`. The error code decides, because Azure uses one status for many causes. Only a missing blob may become `NotFound`, and only an existing one `AlreadyExists`, since an archiver acts on both.
 fn refusal(status: http::StatusCode, body: &str) -> io::Error {
     let code = element(body, "Code").unwrap_or_default();
     let detail = element(body, "AuthenticationErrorDetail").unwrap_or_default();
+
     let kind = match (status.as_u16(), code) {
         (_, "BlobNotFound") => ErrorKind::NotFound,
         (_, "BlobAlreadyExists" | "ConditionNotMet") => ErrorKind::AlreadyExists,
         (401 | 403, _) | (_, "InvalidAuthenticationInfo") => ErrorKind::PermissionDenied,
         _ => ErrorKind::Other,
     };
+
     let advice = match (status.as_u16(), code) {
         (_, "BlobNotFound") => "",
         (_, "ContainerNotFound" | "ContainerBeingDeleted") => {
@@ -145,6 +145,7 @@ fn refusal(status: http::StatusCode, body: &str) -> io::Error {
         (300..=404, _) => "; check AZURE_STORAGE_ACCOUNT and AZURE_STORAGE_ENDPOINT",
         _ => "",
     };
+
     io::Error::new(kind, format!("Azure answers {}{advice}", status_and_code(status, code)))
 }
 

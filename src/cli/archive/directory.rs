@@ -1,4 +1,4 @@
-//! Keeps the objects of an archive as files that only their owner can read.
+//! Stores the objects of an archive in a local directory, as files that only their owner can read.
 
 use std::fs::{self, File};
 use std::io::{self, BufWriter, ErrorKind, Read};
@@ -16,14 +16,14 @@ use crate::cli::file::{Paced, directory_of};
 use crate::cli::input::moment::now_ms;
 use crate::server::private;
 
-/// The start of the name of a file that is being written.
+/// The name prefix of a temporary file, which is renamed once it is completely written.
 const PART_PREFIX: &str = ".mokv-part-";
-/// The time without a write after which such a file counts as left by a killed archiver.
+/// The time without a write after which a temporary file is assumed to be left over from a killed archiver.
 const PART_LIFETIME: Duration = Duration::from_hours(1);
 
 pub(super) struct Directory {
     root: PathBuf,
-    /// True once this process has written the marker. An empty mount point is no place for objects.
+    /// True once this process has created or found the archive's marker file. If that file then disappears, the volume was probably unmounted, and objects must not be written to the empty mount point.
     is_marked: AtomicBool,
 }
 
@@ -43,10 +43,10 @@ impl Directory {
         Ok(())
     }
 
-    /// Creates the directory if it is missing, and removes abandoned parts.
+    /// Creates the directory if it is missing, and removes abandoned temporary files.
     pub(super) fn prepare(&self) -> io::Result<()> {
         private::dir().recursive(true).create(&self.root)?;
-        // A directory may be writable and not readable.
+        // Skip the sync if the parent cannot be opened: a directory may be writable but not readable.
         File::open(directory_of(&self.root)).map_or(Ok(()), |dir| dir.sync_all())?;
         for entry in fs::read_dir(&self.root)?.flatten() {
             let age = entry.metadata().and_then(|it| it.modified()).map(|it| it.elapsed());
@@ -59,7 +59,7 @@ impl Directory {
         Ok(())
     }
 
-    /// Tells a missing object from a missing directory, such as one that is no longer mounted.
+    /// Turns `NotFound` into another error if the whole archive is gone, for example because it is no longer mounted. Only a missing object may be reported as `NotFound`.
     fn judge(&self, error: io::Error) -> io::Error {
         match error.kind() {
             ErrorKind::NotFound => self.check_presence().err().unwrap_or(error),
@@ -67,14 +67,16 @@ impl Directory {
         }
     }
 
-    /// Writes a durable file, and creates the folders of its name, but never the root.
+    /// Writes `content` to a synced temporary file, and creates the folders in `name`, but never the root. Returns the file and its size.
     fn stage(&self, name: &str, content: &mut dyn Read) -> io::Result<(NamedTempFile, u64)> {
         self.check_presence()?;
         let part = tempfile::Builder::new().prefix(PART_PREFIX).tempfile_in(&self.root);
         let part = part.map_err(|error| self.judge(error.kind().into()))?;
+
         let mut out = BufWriter::with_capacity(1 << 20, Paced::new(part.as_file()));
         let bytes = io::copy(content, &mut out)?;
         out.into_inner().map_err(io::IntoInnerError::into_error)?.file.sync_data()?;
+
         for (end, _) in name.match_indices('/') {
             let folder = self.root.join(&name[..end]);
             match private::dir().create(&folder) {
@@ -133,14 +135,16 @@ impl Bucket for Directory {
 
     fn create(&self, name: &str, bytes: Bytes) -> io::Result<bool> {
         let path = self.root.join(name);
-        // An archiver must be able to start on a full volume.
+        // Check for the file before writing anything, so that an archiver can start on a full volume.
         let is_new = !path.exists()
             && match self.stage(name, &mut &bytes[..])?.0.persist_noclobber(&path) {
                 Err(failed) if failed.error.kind() == ErrorKind::AlreadyExists => false,
                 persisted => persisted.map(|_| true)?,
             };
+
         self.is_marked.fetch_or(name == MARKER, Ordering::Relaxed);
-        // The creator of an existing file may have died before this step.
+
+        // Sync even if the file existed, because the process that created it may have died before its own sync.
         sync_parent(&path).map(|()| is_new)
     }
 

@@ -1,5 +1,4 @@
-//! Names an archive in commands, and refuses a new directory whose name is a mistyped URL or an unexpanded
-//! variable. An archive there would look healthy, and be lost with the archiver's machine.
+//! Holds the location of an archive for use in suggested commands, and rejects a new directory whose name looks like a mistyped URL or an unexpanded variable. An archive in such a directory would look healthy, but be lost together with the archiver's machine.
 
 use std::path::{Path, PathBuf};
 
@@ -9,7 +8,7 @@ use crate::cli::quoting::Advice;
 
 /// The forms of a location, for messages.
 pub(super) const FORMS: &str = "s3://BUCKET/PATH, az://CONTAINER/PATH or a directory";
-/// The words with which the addresses of storage begin.
+/// The schemes and prefixes of storage addresses. A new directory that begins with one is probably a mistyped URL.
 const SCHEMES: [&str; 13] = [
     "s3", "s3a", "s3n", "gs", "gcs", "az", "azure", "abfs", "abfss", "arn", "http", "https", "file",
 ];
@@ -18,7 +17,7 @@ const SCHEMES: [&str; 13] = [
 pub(crate) struct Location(pub(super) PathBuf);
 
 impl Location {
-    /// Begins a command for this archive, such as `archive status`.
+    /// Begins a suggested command for this archive, such as `archive status`.
     pub(crate) fn advice(&self, verb: &'static str) -> Advice {
         Advice::local(verb).operand(&self.0)
     }
@@ -39,14 +38,13 @@ pub(super) fn check_new(path: &Path) -> Result<(), CliError> {
     } else {
         return Ok(());
     };
-    // A URL may have a key, so the error does not show it.
+    // The error omits the location, because a URL may contain a secret key.
     Err(usage!(
         "the location {mistake}; write {FORMS}, or create the directory first if this is its name"
     ))
 }
 
-/// Returns whether a path begins with `USER:PASSWORD@`, and not with an existing directory. A secret key may
-/// have slashes.
+/// Returns true if a path begins with `USER:PASSWORD@`, and not with an existing directory. The `@` may come after a slash, because a secret key can contain slashes.
 pub(super) fn has_password(path: &Path) -> bool {
     let text = path.to_string_lossy();
     let first = text.split('/').next().unwrap_or_default();
@@ -54,6 +52,7 @@ pub(super) fn has_password(path: &Path) -> bool {
     has_both && !Path::new(first).exists()
 }
 
+/// Returns true if a name looks like a variable or a placeholder that was not expanded, or begins with a quote.
 pub(super) fn is_unexpanded(name: &str) -> bool {
     let begins_variable = |it: char| it.is_ascii_alphabetic() || "{(_".contains(it);
     let is_within = |(first, last)| name.starts_with(first) && name.ends_with(last);

@@ -1,4 +1,4 @@
-//! Words the results of an archive's rules for the operator.
+//! Formats the results, warnings and errors of archive operations as messages for the operator.
 
 use std::time::Duration;
 
@@ -47,7 +47,7 @@ pub(crate) fn outlasted(reader: &Reader, chosen: &Catalog) -> Option<String> {
     ))
 }
 
-/// Returns the reason why reading `chosen` needs `--timeline`, if its source has gone back.
+/// Returns the message that explains why reading `chosen` needs `--timeline`, if its source was rolled back.
 pub(crate) fn gone_back(reader: &Reader, chosen: &Catalog) -> Option<String> {
     let higher = reader.higher(chosen)?;
     let earlier = higher.timeline.number;
@@ -61,7 +61,7 @@ pub(crate) fn gone_back(reader: &Reader, chosen: &Catalog) -> Option<String> {
     ))
 }
 
-/// Returns the lines that say which state a moment has selected, and a warning if that is in doubt.
+/// Returns the lines that report which revision a restore point has selected, and a warning if that may not be the requested state.
 pub(super) fn point(
     archive: &Location,
     at: Option<Moment>,
@@ -69,6 +69,7 @@ pub(super) fn point(
     timelines: usize,
 ) -> (Vec<String>, Option<String>) {
     let Point { timeline, revision, time_ms, doubt, .. } = *point;
+
     let asked = match at {
         Some(Moment::Time(time_ms)) => format!("{} is ", show_time(time_ms)),
         Some(Moment::Revision(_)) => "using ".to_owned(),
@@ -81,6 +82,7 @@ pub(super) fn point(
         let status = archive.advice("archive status");
         lines.push(format!("the source was replaced earlier; `{status}` lists all timelines"));
     }
+
     let any_up_to = |last| {
         let log = archive
             .advice("archive log")
@@ -90,6 +92,7 @@ pub(super) fn point(
             "so the source had one of the revisions {revision} to {last} at that time; `{log}` lists them"
         )
     };
+
     let warning = doubt.map(|doubt| match doubt {
         Doubt::Unwatched { revision: last, until_ms, .. } if last > revision => {
             format!("no archiver was watching until {}, {}", show_time(until_ms), any_up_to(last))
@@ -115,7 +118,7 @@ pub(super) fn point(
     (lines, warning)
 }
 
-/// Says why a moment cannot be restored, and names the nearest ones that can.
+/// Explains why a restore point cannot be restored, and names the nearest revisions that can.
 pub(super) fn refusal(
     archive: &Location,
     reader: &Reader,
@@ -128,6 +131,7 @@ pub(super) fn refusal(
         Some(Moment::Time(time_ms)) => show_time(time_ms),
         None => "the latest moment".to_owned(),
     };
+
     let mut text = match reason {
         Reason::NoBase if timeline > 1 => {
             return format!(
@@ -163,6 +167,7 @@ pub(super) fn refusal(
         Reason::After => format!("{moment} is after the end of the archive"),
         Reason::Before => format!("{moment} is before the start of the archive"),
     };
+
     let nearest = nearest.into_iter().flatten().map(|revision| {
         match reader.catalog(timeline).map(|it| it.locate(Some(Moment::Revision(revision)))) {
             Some(Ok(point)) => format!("revision {revision} ({})", show_time(point.time_ms)),
@@ -173,6 +178,7 @@ pub(super) fn refusal(
     if !nearest.is_empty() {
         text += &format!("; the nearest that can be restored is {nearest}");
     }
+
     if reader.catalogs.len() > 1 {
         text += &format!("; this is timeline {timeline}, and --timeline takes another");
     }
@@ -208,7 +214,7 @@ pub(crate) fn removal(archive: &Location, timeline: u32) -> Advice {
     archive.advice("archive prune").number("timeline", timeline)
 }
 
-/// Returns the warning for a timeline that awaits the operator.
+/// Returns the warning for an expired timeline, which only the operator can delete.
 pub(crate) fn outlived(archive: &Location, outlived: &Outlived) -> String {
     let Outlived { timeline, retention_ms, ended_ms, bytes, has_base } = *outlived;
     let advice = match has_base {

@@ -15,7 +15,7 @@ use crate::backup::archive::Outlived;
 
 pub(super) struct Metrics {
     registry: Registry,
-    /// The monotonic time from which the lag counts. It is not exported.
+    /// The monotonic time from which the lag is measured. This gauge is not exported; each scrape computes `lag` from it.
     pub(super) current_ms: IntGauge,
     lag: Gauge,
     pub(super) revision: IntGauge,
@@ -23,7 +23,7 @@ pub(super) struct Metrics {
     pub(super) timeline: IntGauge,
     pub(super) spool_bytes: IntGauge,
     pub(super) without_retention: IntGauge,
-    /// The findings of the last pruning. Each scrape copies them to `outlived_bytes`.
+    /// The expired timelines that the last pruning found. Each scrape copies their sizes to `outlived_bytes`.
     outlived: Mutex<Vec<Outlived>>,
     outlived_bytes: IntGaugeVec,
     pub(super) holes: IntCounter,
@@ -31,7 +31,7 @@ pub(super) struct Metrics {
     pub(super) failures: IntCounterVec,
 }
 
-/// The work that can fail, as the label `task` names it.
+/// A kind of work that can fail. It is the value of the label `task` of the failure counter.
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr, strum::VariantArray,
 )]
@@ -52,10 +52,12 @@ impl Metrics {
             to.register(Box::new(metric.clone())).expect("the name is new");
             metric
         }
+
         let registry = Registry::new();
         let opts = |name, help| Opts::new(name, help).namespace("mokv_archive");
         let gauge = |name, help| add(&registry, IntGauge::with_opts(opts(name, help)));
         let counter = |name, help| add(&registry, IntCounter::with_opts(opts(name, help)));
+
         let lag = opts(
             "lag_seconds",
             "The age of the newest state that can be restored: every write that was acknowledged \
@@ -70,6 +72,7 @@ impl Metrics {
             "The size of an ended timeline beyond its retention; `mokv archive prune URL --timeline N` \
              deletes it. 0 for the timeline that is written",
         );
+
         let metrics = Metrics {
             current_ms: IntGauge::new("current_ms", "Not exported").expect("the name is valid"),
             lag: add(&registry, Gauge::with_opts(lag)),
@@ -91,14 +94,16 @@ impl Metrics {
             failures: add(&registry, IntCounterVec::new(failures, &["task"])),
             registry,
         };
+
         metrics.current_ms.set(mono_ms().cast_signed());
+        // Create each series, so that it is exported as 0 before the first failure.
         for task in <Task as strum::VariantArray>::VARIANTS {
             metrics.failures.with_label_values(&[<&str>::from(task)]);
         }
         metrics
     }
 
-    /// Returns the timelines that await the operator.
+    /// Returns the expired timelines, which only the operator can delete.
     pub(super) fn outlived(&self) -> MutexGuard<'_, Vec<Outlived>> {
         self.outlived.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -106,7 +111,7 @@ impl Metrics {
     fn measure_outlived(&self) {
         let series = |timeline: i64| self.outlived_bytes.with_label_values(&[timeline.to_string()]);
 
-        // A deleted timeline loses its series. That of the written timeline keeps the metric present.
+        // The reset removes the series of deleted timelines. The current timeline always has a series with 0, so that the metric is never absent.
         self.outlived_bytes.reset();
         series(self.timeline.get()).set(0);
 
@@ -122,7 +127,7 @@ impl Metrics {
         self.registry.gather()
     }
 
-    /// Serves the metrics on a thread of their own, so that the lag also grows if the archiver hangs.
+    /// Serves the metrics on a separate thread, so that the reported lag keeps growing if the archiver hangs.
     pub(super) fn serve(self: Arc<Self>, addr: SocketAddr) -> io::Result<()> {
         crate::server::serve_metrics(addr, move || {
             TextEncoder::new().encode_to_string(&self.gather())
@@ -130,7 +135,7 @@ impl Metrics {
     }
 }
 
-/// Returns each metric, for the manual.
+/// Returns all metrics, from which the manual's table of them is generated.
 #[cfg(test)]
 pub(in crate::cli) fn all() -> Vec<MetricFamily> {
     Metrics::new().gather()

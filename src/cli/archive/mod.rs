@@ -1,8 +1,6 @@
-//! Writes and reads archives. `crate::backup::archive` has their rules.
+//! The I/O for writing and reading archives. Their logic is in `crate::backup::archive`.
 //!
-//! `run` drives an archiver, with `source` for the cluster. `reader` opens a location for the other
-//! commands. `directory` and `remote` are the buckets; the latter sends through `agent`,
-//! which checks the `answers`, and repeats requests with `patience`.
+//! `run` drives an archiver, and `source` reads the cluster for it. `reader` opens an archive for the other commands. `directory` and `remote` implement the buckets. A remote bucket sends its requests through `agent`, which validates each response with `answers`, and takes its retry policy from `patience`.
 
 mod agent;
 mod answers;

@@ -1,33 +1,31 @@
-//! Decides how long a command repeats its requests to a bucket that throttles, stalls or is down.
+//! Decides how long a command retries its requests to a bucket that throttles, stalls or is down.
 //!
-//! A restore that fails must begin again, so it outlasts an outage. A mistyped location must fail at once,
-//! though. So a failed connection or a gateway's error counts as an outage only once the bucket has answered.
+//! A failed restore must start over, so it is worth retrying during an outage. But a mistyped location must fail at once. So a failed connection or a gateway error counts as an outage only after the bucket has responded once.
 //!
-//! A request without an answer is first repeated after 20 s. Refused or expired credentials, and a proxy's error page,
-//! fail a command at once. `archive status` reports any failure at once, and an archiver tries again for ever.
+//! A request without a response is first retried after 20 s. Rejected or expired credentials, and a proxy's error page, fail a command at once. `mokv archive status` reports any failure at once, and an archiver retries indefinitely.
 
 use std::time::Duration;
 
-/// The longest outage that a command outlasts.
+/// The longest outage during which a command keeps retrying.
 pub(super) const MAX_OUTAGE: Duration = Duration::from_mins(2);
 /// The bounds of a pause between two attempts.
 const MIN_PAUSE: Duration = Duration::from_millis(50);
 const MAX_PAUSE: Duration = Duration::from_secs(5);
-/// The stalls that double the timeout. Each of these timeouts is tried, also beyond [`MAX_OUTAGE`].
+/// The number of stalls that each double the timeout. Each of these timeouts is tried, even beyond [`MAX_OUTAGE`].
 const DOUBLINGS: u32 = 4;
-/// The length of an outage from which the user hears of it.
+/// The length of an outage after which the user is warned.
 const NOTICEABLE_OUTAGE: Duration = Duration::from_secs(2);
 
 /// The result of one attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
-    /// The bucket has answered, and would answer the same again.
+    /// The bucket responded, and a retry would get the same response.
     Answered,
-    /// Another server has answered, and would probably answer the same again.
+    /// Another server, such as a proxy, responded, and a retry would probably get the same response.
     Elsewhere,
-    /// The bucket has asked for fewer requests, or has reported a failure of its own.
+    /// The bucket asked for fewer requests, or reported an internal error.
     Throttled,
-    /// A server has taken the request, and has then been silent.
+    /// A server accepted the request, but then sent nothing until the timeout.
     Stalled,
     /// The connection has failed, or another server has reported a failure.
     Unreachable,
@@ -37,28 +35,27 @@ pub(super) enum Outcome {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Pause {
     pub(super) length: Duration,
-    /// Tells the user of the outage. It is true at most once.
+    /// True if the user should now be warned of the outage. This happens at most once for each command.
     pub(super) warns: bool,
 }
 
-/// The state of all requests of a command. They share an outage, or each of a long queue would wait anew.
+/// The retry state that all requests of a command share. With a separate timer for each request, every request in a long queue would wait through the maximum outage again.
 #[derive(Debug, Default)]
 pub(super) struct Patience {
     has_answered: bool,
     stalls: u32,
     has_warned: bool,
-    /// The time of the first failure since the last answer.
+    /// The time of the first failure since the bucket's last response.
     outage_began_ms: Option<u64>,
 }
 
 impl Patience {
-    /// Returns the factor by which the timeout of a listing has grown. It doubles with each stall, because silence
-    /// usually means a dead connection, but a listing may also take minutes.
+    /// Returns the factor by which the timeout of a listing has grown. The timeout starts low, because a stall usually means a dead connection. It doubles with each stall, because a listing can also really take minutes.
     pub(super) fn timeout_factor(&self) -> u32 {
         1 << self.stalls.min(DOUBLINGS)
     }
 
-    /// Notes an attempt. Returns the pause before the next one, or `None` if its result is final.
+    /// Records the outcome of an attempt. Returns the pause before the next attempt, or `None` if the result is final.
     pub(super) fn after(&mut self, outcome: Outcome, now_ms: u64) -> Option<Pause> {
         match outcome {
             Outcome::Answered => {
@@ -92,7 +89,7 @@ mod tests {
     use super::Outcome::{Answered, Elsewhere, Stalled, Throttled, Unreachable};
     use super::*;
 
-    /// Repeats attempts of `attempt_ms` each until they are given up. Returns their number, and the seconds.
+    /// Repeats attempts of `attempt_ms` each until the retries end. Returns the number of attempts, and the elapsed seconds.
     fn fail(patience: &mut Patience, outcome: Outcome, attempt_ms: u64) -> (u32, u64) {
         let mut attempts = 1;
         let mut now_ms = attempt_ms;

@@ -1,4 +1,4 @@
-//! Chooses the web proxy of each request, by the variables that curl reads.
+//! Chooses the web proxy for each request to a bucket, from the environment variables that curl reads.
 //!
 //! Unlike in curl, `HTTP_PROXY` is the last fallback for both schemes.
 
@@ -11,8 +11,7 @@ use ureq::{Proxy, ProxyProtocol};
 
 use crate::cli::exit::warning;
 
-/// The variables in the order of their precedence, and whether each also applies to `http` URLs.
-/// For these, `http_proxy` comes first.
+/// The proxy variables in the order of their precedence, and whether each also applies to `http` URLs. For `http` URLs, `http_proxy` takes precedence over all others.
 const VARIABLES: [(&str, bool); 6] = [
     ("https_proxy", false),
     ("HTTPS_PROXY", false),
@@ -21,16 +20,16 @@ const VARIABLES: [(&str, bool); 6] = [
     ("http_proxy", true),
     ("HTTP_PROXY", true),
 ];
-/// The addresses of metadata services. A proxy would see their tokens, or answer with its own machine's.
+/// The address ranges of cloud metadata services, which are never proxied. A proxy would see their tokens, or return the credentials of its own machine.
 const METADATA_RANGES: [&str; 3] = ["169.254.0.0/16", "fe80::/10", "fd00:ec2::/32"];
 
 #[derive(Clone, Debug)]
 pub(super) struct Proxies {
     http: Option<Proxy>,
     https: Option<Proxy>,
-    /// Matches the domains and ranges of `no_proxy`. Its own proxy is a placeholder.
+    /// Decides whether `no_proxy` exempts a URL. The proxy that is configured in this matcher is only a placeholder.
     matcher: Arc<Matcher>,
-    /// The configured services for credentials.
+    /// The hosts and ports of the configured credential services, which are never proxied.
     services: Vec<Authority>,
 }
 
@@ -61,7 +60,7 @@ impl Proxies {
         Proxies { http, https, matcher: matcher.into(), services: Vec::new() }
     }
 
-    /// Exempts the host and port of a URL.
+    /// Makes requests to the host and port of a URL bypass the proxy.
     pub(super) fn bypass(&mut self, url: &str) {
         self.services.extend(url.parse::<Uri>().ok().and_then(|uri| uri.into_parts().authority));
     }
@@ -83,7 +82,7 @@ impl Proxies {
     }
 }
 
-/// Parses the URL of a web proxy. With an `@` after the host, a part of the password would pass for that host.
+/// Parses the URL of a web proxy. Rejects a URL with an `@` after the host, because an unescaped character in the password would then make a part of the password be used as the host.
 fn web_proxy(url: &str) -> Option<Proxy> {
     let proxy = Proxy::new(url).ok()?;
     let is_web = matches!(proxy.protocol(), ProxyProtocol::Http | ProxyProtocol::Https);
@@ -91,7 +90,7 @@ fn web_proxy(url: &str) -> Option<Proxy> {
     if is_web && is_whole { tunnel(&proxy) } else { None }
 }
 
-/// Uses `CONNECT` for `http` URLs too. A proxy that forwards requests may answer them from its cache.
+/// Makes the proxy use `CONNECT` for `http` URLs too. A proxy that forwards plain requests could serve stale responses from its cache.
 fn tunnel(proxy: &Proxy) -> Option<Proxy> {
     let mut tunnel = Proxy::builder(proxy.protocol()).host(proxy.host()).port(proxy.port());
     if let Some(username) = proxy.username() {

@@ -1,4 +1,4 @@
-//! Opens an archive, and reads moments from it.
+//! Opens an archive by its location, and reads restore points from it, with messages for the user.
 
 use std::fmt::Display;
 use std::fs::File;
@@ -49,7 +49,7 @@ fn split_scheme(location: &Path) -> Option<(String, &str)> {
 }
 
 impl Archive {
-    /// Opens an existing archive. Its requests outlast a short outage of the bucket.
+    /// Opens an existing archive. Requests to it are retried during a short outage of the bucket.
     pub(crate) fn open(location: &Path) -> Result<Archive, CliError> {
         Archive::existing(location, Purpose::Read)
     }
@@ -61,7 +61,7 @@ impl Archive {
 
     fn existing(location: &Path, purpose: Purpose) -> Result<Archive, CliError> {
         let archive = Archive::at(location, purpose)?;
-        // A copy may lack the marker.
+        // A copy of an archive may lack the marker object, so timelines alone are accepted too.
         if !archive.has_marker()? && archive.timelines(None)?.is_empty() {
             return Err(archive.failed("there is no archive; check the location"));
         }
@@ -69,25 +69,30 @@ impl Archive {
         Ok(archive)
     }
 
-    /// Opens or creates an archive, and checks that the bucket can keep two archivers apart.
+    /// Opens or creates an archive for writing. Checks that the bucket supports conditional writes, which keep two archivers from overwriting each other.
     pub(super) fn prepare(location: &Path) -> Result<Archive, CliError> {
         let archive = Archive::at(location, Purpose::Archive)?;
         archive.has_marker()?;
+
+        // Create the marker twice. The second attempt must find that it exists.
         let create = || archive.bucket.create(MARKER, marker());
         if create().and_then(|_| create()).map_err(|error| archive.failed(error))? {
             let why = "the server ignores If-None-Match, so archivers could overwrite each other; \
                        use one with conditional writes";
             return Err(archive.failed(why));
         }
+
         archive.compare_clocks();
         Ok(archive)
     }
 
+    /// Parses a location, and sets up the client for its bucket or directory. For an archiver, also creates a missing directory.
     fn at(location: &Path, purpose: Purpose) -> Result<Archive, CliError> {
         let creates = purpose == Purpose::Archive;
         let usage = |why: &str| usage!("{why}; write {FORMS}");
         let provider = |scheme: &str| PROVIDERS.iter().find(|provider| provider.scheme == scheme);
         let text = location.to_string_lossy();
+
         let root = match split_scheme(location) {
             None if text.split_once(':').and_then(|(scheme, _)| provider(scheme)).is_some() => {
                 return Err(usage("the URL lacks a slash"));
@@ -100,7 +105,7 @@ impl Archive {
             Some((scheme, rest)) if let Some(provider) = provider(&scheme) => {
                 let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
                 let is_valid = |it: char| it.is_ascii_alphanumeric() || "-._".contains(it);
-                // The URL may have a key, so these errors do not show it.
+                // These errors omit the URL, because it may contain a secret key.
                 if rest.contains(['@', '?']) {
                     let why =
                         format!("keys and options belong in the {}* variables", provider.variables);
@@ -108,11 +113,13 @@ impl Archive {
                 } else if bucket.is_empty() || !bucket.chars().all(is_valid) {
                     return Err(usage(&format!("the name of the {} is invalid", provider.noun)));
                 }
+
                 let location = Location(format!("{scheme}://{rest}").into());
                 let name = shown(&location.0);
                 let bucket = Remote::new(provider, bucket, prefix, purpose);
                 let bucket = bucket.map_err(|why| usage!("{name}: {why}"))?;
                 let archive = Archive { name, location, bucket: Arc::new(bucket) };
+
                 let is_mistake = creates && prefix.split('/').any(super::location::is_unexpanded);
                 if is_mistake && !archive.has_marker()? {
                     return Err(usage("the path has an unexpanded variable or a placeholder"));
@@ -125,6 +132,7 @@ impl Archive {
                 return Err(usage(&format!("{}:// is not supported, and {hint}", shown(scheme))));
             }
         };
+
         if root.is_empty() {
             return Err(usage("the location is empty"));
         }
@@ -132,6 +140,7 @@ impl Archive {
         if creates {
             super::location::check_new(&root)?;
         }
+
         let location = Location(absolute(&root));
         let root = if creates { location.0.clone() } else { root };
         let name = shown(&root);
@@ -142,7 +151,7 @@ impl Archive {
         Ok(archive)
     }
 
-    /// Warns of a wrong clock. The bucket's is known after its first response.
+    /// Warns if the bucket's clock differs from the local one. The bucket's clock is only known after its first response.
     fn compare_clocks(&self) {
         if let Some(warning) = messages::clocks(self.bucket.now_ms(), moment::now_ms()) {
             warning!("{warning}");
@@ -158,7 +167,7 @@ impl Archive {
         failed!("{}: {problem}", self.name)
     }
 
-    /// Returns all timelines or the one with a number, the oldest first.
+    /// Returns all timelines, oldest first, or only the one with the given number.
     pub(crate) fn timelines(&self, number: Option<u32>) -> Result<Vec<Timeline>, CliError> {
         let mut timelines = Timeline::all(&self.bucket).map_err(|error| self.failed(error))?;
         timelines.retain(|timeline| number.is_none_or(|number| number == timeline.number));
@@ -171,7 +180,7 @@ impl Archive {
         }
     }
 
-    /// Lists all timelines or one: whole, or enough for the moments from `since` on.
+    /// Lists all timelines, or only the given one. With `since`, the listing may omit what only earlier restore points need.
     pub(crate) fn list(
         &self,
         timeline: Option<u32>,
@@ -183,8 +192,7 @@ impl Archive {
         Ok(Listing { archive: self, reader: reader.map_err(|error| self.failed(error))? })
     }
 
-    /// Lists enough for the state at a moment, or the latest one. That listing refuses a timeline that has gone
-    /// back, unless it is named. `trusts_seams` applies `--cross-seams`.
+    /// Lists as much as is needed to read the state at a restore point, or the latest state. Unless `timeline` is given, the listing rejects a timeline whose source was rolled back. `trusts_seams` is the value of `--cross-seams`.
     pub(crate) fn list_for_state(
         &self,
         timeline: Option<u32>,
@@ -197,7 +205,7 @@ impl Archive {
     }
 }
 
-/// The temporary files, the memory and the terminal of a reader.
+/// Provides an archive reader with this machine's temporary files, memory limit and progress bar.
 pub(crate) struct ThisMachine;
 
 impl Host for ThisMachine {
@@ -216,14 +224,14 @@ impl Host for ThisMachine {
     }
 }
 
-/// A reader whose findings become messages.
+/// The listing of an archive, with methods that turn the reader's results into messages and errors for the user.
 pub(crate) struct Listing<'a> {
     pub(crate) archive: &'a Archive,
     pub(crate) reader: Reader,
 }
 
 impl Listing<'_> {
-    /// Returns the timeline of a moment or the newest, and names it on stderr if there are others.
+    /// Returns the timeline for a restore point, or else the newest one. Prints its number to stderr if there are several.
     pub(crate) fn choose(&self, at: Option<Moment>) -> Result<&Catalog, CliError> {
         let empty = || self.archive.failed("the archive is empty");
         let catalog = self.reader.choose(at).ok_or_else(empty)?;
@@ -235,7 +243,7 @@ impl Listing<'_> {
         Ok(catalog)
     }
 
-    /// Finds a moment at which keys can be read, or the latest one, and prints it to stderr.
+    /// Resolves a restore point for reading keys, and prints the result to stderr. `None` selects the latest state. A revision before the log may be served from the history of the next base backup.
     pub(crate) fn locate(&self, at: Option<Moment>) -> Result<Point, CliError> {
         let found = self.reader.locate(at);
         let point = found
@@ -244,15 +252,14 @@ impl Listing<'_> {
         Ok(point)
     }
 
-    /// Does the same for a restore, which takes no revision from the history of a later base.
+    /// Resolves a restore point for a restore. Unlike [`locate`](Self::locate), it does not fall back on the history of a later base backup.
     pub(crate) fn locate_exactly(&self, at: Option<Moment>) -> Result<Point, CliError> {
         let point = self.reader.locate(at).map_err(|why| self.refused(at, why))?;
         self.tell_point(at, &point);
         Ok(point)
     }
 
-    /// Finds a revision that precedes the log in the history of the next base. After a restore, programs
-    /// often write before the archiver is back.
+    /// Looks for a revision that the log lacks in the history of the next base backup. This case is common after a restore, when programs write before the archiver is running again.
     fn in_next_base(&self, at: Option<Moment>, why: &Refusal) -> Option<Point> {
         let (Moment::Revision(revision), Reason::Before | Reason::Hole) = (at?, &why.reason) else {
             return None;

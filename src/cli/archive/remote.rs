@@ -1,7 +1,6 @@
-//! Keeps the objects of an archive in a bucket of a cloud. `s3` and `azure` have what differs among them.
+//! Stores the objects of an archive in a cloud bucket. The parts that differ between providers are in `s3` and `azure`.
 //!
-//! `object_store` signs the requests, and renews the credentials of roles. Errors are built
-//! from the status and the code alone: the body of a refusal can repeat the request's credentials.
+//! `object_store` signs the requests, and renews the credentials of roles. Error messages include only the status and the error code, because the body of an error response can echo the request's credentials.
 
 use std::error::Error;
 use std::io::{self, ErrorKind, Read};
@@ -24,19 +23,19 @@ use crate::backup::archive::{Bucket, Now, RemoteClock};
 use crate::cli::input::moment::now_ms;
 use crate::cli::quoting::shown;
 
-/// The size of the parts of a large object. S3 takes 10,000 of them, and Azure 50,000.
+/// The part size of a multipart upload. S3 allows 10,000 parts, and Azure 50,000.
 const PART_BYTES: u64 = 16 << 20;
 
 pub(super) type Store = Arc<dyn ObjectStore>;
 
-/// An API for buckets.
+/// The functions and names that are specific to one cloud storage API.
 pub(super) struct Provider {
     pub(super) scheme: &'static str,
     /// The provider's word for a bucket.
     pub(super) noun: &'static str,
-    /// The prefix of the provider's variables.
+    /// The prefix of the provider's environment variables.
     pub(super) variables: &'static str,
-    /// Takes the endpoint and the credentials of a bucket from these variables. Sends no request.
+    /// Builds the client for a bucket, with the endpoint and credentials from the environment. Sends no request.
     pub(super) open: fn(&str, Agent, RetryConfig) -> Result<Store, String>,
     /// Returns the error for the status and the body of a response.
     pub(super) refusal: fn(http::StatusCode, &str) -> io::Error,
@@ -48,7 +47,7 @@ pub(super) struct Remote {
     provider: &'static Provider,
     store: Store,
     prefix: Path,
-    /// The runtime of a thread of its own, so that calls can block wherever they are made.
+    /// A tokio runtime on a dedicated thread. Requests run there, so the methods can block on any thread.
     runtime: Handle,
     clock: Arc<Mutex<RemoteClock>>,
 }
@@ -124,12 +123,12 @@ impl Remote {
     }
 }
 
-/// Returns the settings in the variables. `key_of` gets each name in lower case.
+/// Returns the settings from the environment variables. `key_of` maps each name, in lower case, to its setting.
 pub(super) fn settings<K>(key_of: impl Fn(&str) -> Option<K>) -> Result<Vec<(K, String)>, String> {
     let mut settings = Vec::new();
     for (name, value) in std::env::vars_os() {
         let name = name.to_string_lossy().to_ascii_lowercase();
-        // A secret that was saved in an editor ends with a line break.
+        // Trim the value, because a secret that was saved in an editor ends with a line break.
         let value = value.to_str().unwrap_or_default().trim();
         if let Some(key) = key_of(&name)
             && !value.is_empty()
@@ -143,7 +142,7 @@ pub(super) fn settings<K>(key_of: impl Fn(&str) -> Option<K>) -> Result<Vec<(K, 
     Ok(settings)
 }
 
-/// Refuses an endpoint that is no URL, or that would show a password.
+/// Rejects an endpoint that is not an HTTP URL, or that may contain a password, which error messages would expose.
 pub(super) fn check_endpoint(variable: &str, endpoint: &str) -> Result<(), String> {
     let uri = endpoint.parse::<http::Uri>().ok().filter(|_| !endpoint.contains(['@', '?']));
     match uri.as_ref().and_then(http::Uri::scheme_str) {
@@ -152,7 +151,7 @@ pub(super) fn check_endpoint(variable: &str, endpoint: &str) -> Result<(), Strin
     }
 }
 
-/// Returns the status, and the word with which `code` begins.
+/// Formats the status and the leading alphanumeric word of `code`. The rest is cut off, since it comes from the server.
 pub(super) fn status_and_code(status: http::StatusCode, code: &str) -> String {
     let code = String::from_iter(code.chars().take_while(char::is_ascii_alphanumeric).take(64));
     format!("{status} {code}").trim_end().to_owned()
@@ -197,7 +196,7 @@ impl Bucket for Remote {
             })()?;
             for object in &page {
                 let name = object.location.filename().unwrap_or_default();
-                // Some servers ignore the offset.
+                // Filter again, because some servers ignore the listing's offset.
                 if name > after {
                     each(name, object.size);
                 }
@@ -234,9 +233,11 @@ impl Bucket for Remote {
             self.begin(name, |store, path| async move { store.put(&path, part.into()).await })()?;
             return Ok(bytes);
         }
+
         let mut upload =
             self.begin(name, |store, path| async move { store.put_multipart(&path).await })()?;
         let sent = self.upload_parts(&mut upload, part, content);
+
         let is_whole = sent.is_ok();
         let ended = self.begin(name, |_, _| async move {
             if is_whole { upload.complete().await.map(drop) } else { upload.abort().await }

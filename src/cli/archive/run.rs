@@ -1,5 +1,4 @@
-//! Drives an [`Archiver`]: executes its actions, and reports failures. All failures are retried once the
-//! archive has been current.
+//! Runs `mokv archive run`: drives an [`Archiver`], executes its actions, and reports failures. Once the archive has caught up with the source for the first time, failures are retried instead of ending the command.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -33,15 +32,15 @@ use crate::cli::process::signals::Signals;
 use crate::cli::quoting::quote;
 use crate::duration;
 
-/// The longest time between two polls of the archiver.
+/// The maximum interval between two polls of the archiver.
 const TICK: Duration = Duration::from_millis(50);
 /// The pause before the end of the log is read again after a failure.
 const START_PAUSE: Duration = Duration::from_secs(1);
-/// The least time between two messages about failures of one task.
+/// The minimum interval between two warnings about failures of the same task.
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
-/// The least time between two warnings of keys beyond the limits.
+/// The minimum interval between two warnings about keys beyond mökv's limits.
 const OVERSIZED_INTERVAL: Duration = Duration::from_hours(1);
-/// The shortest retention. Half of it lies between two bases.
+/// The minimum retention. A base backup is stored every half retention, so this allows at most one per second.
 const MIN_RETENTION: Duration = Duration::from_secs(2);
 
 /// The options of `mokv archive run`.
@@ -62,7 +61,7 @@ pub(crate) struct RunArgs {
     client: ClientArgs,
 }
 
-/// An empty value counts as no flag, since a unit of systemd cannot omit one.
+/// The value of `--retention`, in milliseconds. An empty value counts as not set, because a systemd unit cannot omit a flag conditionally.
 type Retention = Option<u64>;
 
 fn optional_retention(text: &str) -> Result<Retention, String> {
@@ -71,7 +70,7 @@ fn optional_retention(text: &str) -> Result<Retention, String> {
 
 /// Parses a retention, in milliseconds.
 pub(crate) fn retention(text: &str) -> Result<u64, String> {
-    // `1M` is read as a minute, which would delete the archive of someone who means a month.
+    // Reject `M`: `1M` parses as one minute, which would delete the archive of a user who means one month.
     let time = duration::parse(text).filter(|it| *it >= MIN_RETENTION && !text.contains('M'));
     let time = time.and_then(|it| it.as_millis().try_into().ok());
     time.ok_or_else(|| format!("{} is not a retention time; write 36h, 7d or 3months", quote(text)))
@@ -81,6 +80,7 @@ pub(crate) fn retention(text: &str) -> Result<u64, String> {
 pub(crate) fn run(args: &RunArgs) -> Result<(), CliError> {
     let metrics = Arc::new(Metrics::new());
     args.client.run(async |client| {
+        // Fail early if no temporary file can be created.
         FileSpool::new(0).map_err(|error| CliError::Failed(error.to_string()))?;
         let archive = Archive::prepare(&args.url)?;
         let signals = Signals::new(&[Signal::INT, Signal::TERM])?;
@@ -110,17 +110,17 @@ struct Driver<'a> {
     signals: Signals,
     /// The tasks whose last attempt failed, and when that was last reported.
     failing: BTreeMap<Task, Instant>,
-    /// The monotonic time of a signal, and the deadline for the last writes.
+    /// Set after a signal: its monotonic time, and the deadline for archiving the last writes.
     stop: Option<(u64, Instant)>,
     has_reached_source: bool,
     was_current: bool,
     /// The timelines that were reported to have no retention.
     unpruned: BTreeSet<u32>,
-    /// The last warning of a key beyond the limits.
+    /// The time of the last warning about a key beyond mökv's limits.
     oversized: Option<Instant>,
 }
 
-/// The work of one archiver. Dropping it ends the watch and a download.
+/// One archiver, with its running watch, download and jobs. Dropping it cancels the watch and the download.
 struct Work {
     archiver: Archiver<FileSpool>,
     timeline: Timeline,
@@ -145,6 +145,7 @@ impl Driver<'_> {
                 start = read => start.expect("a read does not panic"),
                 _ = self.signals.next() => break,
             };
+
             let (start, spool) = match start.and_then(|start| Ok((start, spool?))) {
                 Ok(both) => both,
                 Err(error) => {
@@ -153,6 +154,7 @@ impl Driver<'_> {
                     continue;
                 }
             };
+
             let timeline = start.timeline.clone();
             let damage = start.damage.clone();
             let archiver = Archiver::new(self.now(), start, self.args.retention.flatten(), spool);
@@ -160,13 +162,15 @@ impl Driver<'_> {
             let (watch, news, source, jobs, download, backup) = Default::default();
             let mut work = Work { archiver, timeline, watch, news, source, jobs, download, backup };
             self.measure(&work);
-            // The lag is unknown until the archive was read.
+
+            // Start serving metrics only now, because the lag is unknown until the archive was read.
             if let Some(addr) = metrics_addr.take() {
                 let failed = |error| failed!("cannot listen at {addr}: {error}");
                 let metrics = Arc::clone(&self.metrics);
                 let served = spawn_blocking(move || metrics.serve(addr)).await;
                 served.expect("listening does not panic").map_err(failed)?;
             }
+
             damage.inspect(|it| warning!("{it}; beginning timeline {number}"));
             let Some((end, findings)) = self.drive(&mut work).await? else { break };
             known = findings;
@@ -199,15 +203,21 @@ impl Driver<'_> {
                     return Ok(Some(end));
                 }
             }
+
             self.measure(work);
             let progress = work.archiver.progress();
             let name = &self.archive.name;
             let stored = progress.stored;
             let number = work.timeline.number;
-            if !std::mem::replace(&mut is_current, progress.current_ms.is_some()) && is_current {
+
+            let has_caught_up = !is_current && progress.current_ms.is_some();
+            is_current = progress.current_ms.is_some();
+            if has_caught_up {
                 self.was_current = true;
                 note!("{name} is current: timeline {number}, revision {stored}");
             }
+
+            // After a signal, stop once all earlier writes are archived, or once all is stored and no watch is open.
             if let Some((signal_ms, deadline)) = self.stop {
                 if !self.has_reached_source && self.failing.contains_key(&Task::Watch) {
                     let why = "stopped without having reached the source; check --endpoints";
@@ -222,6 +232,7 @@ impl Driver<'_> {
                     return Err(self.archive.failed(why));
                 }
             }
+
             let news = async { work.news.as_mut()?.recv().await };
             tokio::select! {
                 Some(news) = news => self.take_news(work, news)?,
@@ -339,6 +350,7 @@ impl Driver<'_> {
             }
             Done::Pruned(Err(error)) => (Task::Prune, Some(error)),
         };
+
         match error {
             Some(error) => self.bucket_failed(task, error, false)?,
             None => self.succeeded(task),
@@ -359,9 +371,9 @@ impl Driver<'_> {
         }
     }
 
-    /// Warns once of each timeline that awaits the operator.
+    /// Warns once about each expired timeline, which only the operator can delete.
     fn report_outlived(&self, all: &[Pruned], own: u32) {
-        // The own timeline looks ended until this archiver has continued it.
+        // Skip this archiver's own timeline, which looks ended until the archiver has continued it.
         let others = all.iter().filter(|pruned| pruned.timeline != own);
         let found = Vec::from_iter(others.filter_map(|pruned| pruned.outlived));
         let reported = std::mem::replace(&mut *self.metrics.outlived(), found.clone());
@@ -380,7 +392,7 @@ impl Driver<'_> {
         }
     }
 
-    /// Fails if the first calls are refused, since the options are wrong then.
+    /// Reports a failed call to the source, which is then retried. An authentication or permission error before the archive has first caught up ends the command instead, because the options must be wrong.
     fn source_failed(&mut self, task: Task, error: CliError) -> Result<(), CliError> {
         if matches!(Exit::from(&error), Exit::Unauthenticated | Exit::Denied) && !self.was_current {
             return Err(error);

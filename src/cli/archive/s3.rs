@@ -1,4 +1,4 @@
-//! Opens a bucket of S3, or of a server with its API, by the variables of AWS's tools.
+//! Opens a bucket of S3 or of a compatible server, configured by the environment variables that AWS's tools use.
 
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use super::agent::{Agent, STALL_TIMEOUT};
 use super::answers::element;
 use super::remote::{Provider, Store, check_endpoint, settings, status_and_code};
 
-/// The longest wait for a page of a listing. With object lock, one page can scan weeks of delete markers.
+/// The timeout for one page of a listing. It is long because, with object lock, one page can scan weeks of delete markers.
 const PAGE_TIMEOUT: Duration = Duration::from_mins(5);
 /// The variable whose value `false` allows requests to the metadata service of a virtual machine.
 const METADATA_ENV: &str = "AWS_EC2_METADATA_DISABLED";
@@ -31,10 +31,10 @@ pub(super) const S3: Provider = Provider {
 fn open(bucket: &str, agent: Agent, retry: RetryConfig) -> Result<Store, String> {
     let mut builder = AmazonS3Builder::new();
     if std::env::var(CHECKSUM_ENV).is_ok_and(|it| it.trim().eq_ignore_ascii_case("when_required")) {
-        // `object_store` adds a checksum to each bulk delete.
+        // Turn bulk deletes off too, because `object_store` always adds a checksum to them.
         builder = builder.with_disable_bulk_delete(true);
     } else {
-        // Amazon S3 demands one in a bucket with object lock.
+        // Amazon S3 requires a checksum for uploads to a bucket with object lock.
         builder = builder.with_checksum_algorithm(Checksum::SHA256);
     }
     for (key, value) in settings(|name| name.parse().ok().filter(|_| name.starts_with("aws_")))? {
@@ -48,8 +48,7 @@ fn open(bucket: &str, agent: Agent, retry: RetryConfig) -> Result<Store, String>
     Ok(Arc::new(builder.build().map_err(|error| error.to_string())?))
 }
 
-/// Refuses an endpoint that would show a password, and settings without credentials, for which
-/// `object_store` would ask the metadata service.
+/// Rejects an endpoint that may contain a password. Also rejects settings without credentials, for which `object_store` would query the metadata service.
 fn check_settings(builder: &AmazonS3Builder) -> Result<(), String> {
     for endpoint in
         [Key::Endpoint, Key::S3Endpoint].iter().flat_map(|it| builder.get_config_value(it))
@@ -72,10 +71,11 @@ fn check_settings(builder: &AmazonS3Builder) -> Result<(), String> {
 
 fn refusal(status: http::StatusCode, body: &str) -> io::Error {
     let code = element(body, "Code").unwrap_or_default();
-    // Servers share no codes for unsupported features. The other elements repeat the user's names.
+    // Servers have no common error codes for unsupported features, so search these elements for keywords. Other elements echo the names of the bucket and the object, which could match by accident.
     let cause =
         ["Code", "Message", "Details", "Header", "ArgumentName"].map(|name| element(body, name));
     let mentions = |word| cause.iter().flatten().any(|it| it.to_ascii_lowercase().contains(word));
+
     let (kind, advice) = match (status.as_u16(), code) {
         (_, "NoSuchBucket") => (ErrorKind::Other, "; create the bucket, or correct its name"),
         (507, _) | (_, "QuotaExceeded" | "XMinioAdminBucketQuotaExceeded") => {
@@ -103,6 +103,7 @@ fn refusal(status: http::StatusCode, body: &str) -> io::Error {
         (300..=400, _) => (ErrorKind::Other, "; check AWS_REGION and AWS_ENDPOINT_URL"),
         _ => (ErrorKind::Other, ""),
     };
+
     io::Error::new(kind, format!("S3 answers {}{advice}", status_and_code(status, code)))
 }
 
@@ -115,8 +116,7 @@ fn token_refusal(status: http::StatusCode, body: &str) -> String {
     format!("the service for credentials answers {}; {advice}", status_and_code(status, code))
 }
 
-/// Returns the longest wait for the next bytes of a response. An archiver must notice a dead connection
-/// soon, so it waits longer only for a whole log.
+/// Returns the timeout for the next bytes of a response. Listings get a long one. An archiver must detect a dead connection quickly, so it uses the long timeout only when it lists a whole log.
 fn read_timeout(query: &str, is_archiver: bool) -> Duration {
     let value = |name: &str| query.split('&').find_map(|it| it.strip_prefix(name));
     let is_whole_log = value("start-after=").is_none()

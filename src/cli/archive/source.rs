@@ -1,8 +1,8 @@
-//! Reads the cluster for an archiver: one watch with its probes, and backups on its connection.
+//! Reads the source cluster for an archiver: one watch, the probes of the cluster's revision, and backups, all on the same connection.
 //!
 //! ```text
-//!   watch ──> queue ──> look up the leases of all that waits ──┐
-//!   probes, users ─────────────────────────────────────────────┴──> news
+//!   watch ──> queue ──> look up the lease TTLs, in batches ──┐
+//!   probes, auth fingerprint ────────────────────────────────┴──> events for the archiver
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,35 +26,34 @@ use crate::backup::{self, Inspected, Oversized};
 use crate::cli::exit::{CliError, failed};
 use crate::cli::file::{Paced, in_temporary_directory};
 
-/// The pause between two reads of the source's revision, which show the lag and a member that is cut off.
+/// The interval between two probes (reads of the source's revision). Probes measure the lag, and detect a member that is cut off from its cluster.
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
-/// The time for which a probe or a lookup of leases is retried. An election must not end the watch, since a
-/// new watch of etcd costs a base.
+/// The time for which a failed probe or lease lookup is retried. An election must not end the watch, because each new watch of etcd requires a new base backup.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(5);
-/// The pause after a watch could not be opened. Each wrong password costs a member a hash.
+/// The pause after a watch could not be opened. It limits the load from a wrong password, which a member must hash at each attempt.
 const REFUSAL_PAUSE: Duration = Duration::from_millis(500);
-/// The pause between two questions about the users and quotas. Each is an entry in etcd's log.
+/// The interval between two checks for changed users and quotas. It is long because each check adds an entry to etcd's Raft log.
 const USERS_INTERVAL: Duration = Duration::from_secs(5);
-/// The most leases whose time to live is remembered, and for how long: an id can be granted again.
+/// The limits of the cache of lease TTLs: the number of leases, and the age in milliseconds. Entries must expire because a lease id can be granted again with another TTL.
 const KNOWN_LEASES: (usize, u64) = (1 << 16, 60_000);
-/// The most questions about leases at a time.
+/// The maximum number of concurrent lease lookups.
 const MAX_LEASE_CALLS: usize = 128;
-/// The memory of the revisions that the archiver has not taken yet. A larger one waits alone.
+/// The memory limit for revisions that the archiver has not taken yet. A larger revision is admitted once the queue is empty.
 const QUEUE_BYTES: usize = 8 << 20;
-/// The most revisions whose leases are looked up together.
+/// The maximum number of revisions whose leases are looked up together.
 const MAX_BATCH: usize = 1024;
 
-/// A revision on its way to the archiver.
+/// A revision from the watch that is queued for the archiver.
 pub(super) struct Arrival {
     pub(super) time: Now,
     pub(super) revision: (u64, Events),
     _memory: OwnedSemaphorePermit,
 }
 
-/// An input of the archiver.
+/// An event from the source cluster, which the driver passes to the archiver.
 pub(super) enum News {
     Opened(FeedSource, Source),
-    /// Revisions, and the times to live of their leases.
+    /// A batch of revisions, and the TTLs of the leases that they use.
     Received(Vec<Arrival>, BTreeMap<i64, u64>),
     Probed {
         sent: Now,
@@ -66,7 +65,7 @@ pub(super) enum News {
     Closed(Closed),
 }
 
-/// The end of a watch.
+/// The reason why a watch ended.
 pub(super) enum Closed {
     Compacted,
     Failed(CliError),
@@ -78,7 +77,7 @@ impl From<Error> for Closed {
     }
 }
 
-/// Reports one watch, from its start to its end.
+/// Runs one watch and its probes, and sends their events to `news`. The last event reports why the watch ended.
 pub(super) async fn follow(
     client: Client,
     from: Option<u64>,
@@ -90,6 +89,7 @@ pub(super) async fn follow(
         if feed.is_err() {
             sleep(REFUSAL_PAUSE).await;
         }
+
         let feed = feed?;
         let source = feed.source();
         let header = feed.header();
@@ -97,6 +97,7 @@ pub(super) async fn follow(
         let revision = header.revision.cast_unsigned();
         let opened = Source { cluster, revision, has_random_id: source.is_mokv().await };
         let _ = news.send(News::Opened(source.clone(), opened)).await;
+
         let (queue, waiting) = unbounded_channel();
         let read = async {
             let Err(end) = tokio::select! {
@@ -106,7 +107,8 @@ pub(super) async fn follow(
             };
             Ok(end)
         };
-        // The queue may have the last writes of a lost cluster, so it is emptied first.
+
+        // If the watch fails, drain the queue before reporting that: it may hold the last writes of a lost cluster.
         Err::<!, _>(tokio::try_join!(read, add_leases(&source, waiting, &news))?.0)
     }
     .await;
@@ -124,16 +126,18 @@ async fn read_events(
         Arc::clone(&memory).acquire_many_owned(permits).await.expect("it is never closed")
     };
     loop {
-        // The buffer of a response is used again only if no revision refers to it.
+        // Wait until a queued revision that takes the whole budget is consumed. It shares the buffer of its response, which cannot be reused for the next response until then.
         drop(reserve(0).await);
         let mut response = Events(feed.next_encoded().await.map_err(|end| match end {
             WatchError::Compacted { .. } => Closed::Compacted,
             WatchError::Interrupted(error) | WatchError::Refused(error) => error.into(),
             end => Closed::Failed(CliError::Failed(end.to_string())),
         })?);
+
         let time = now(clock);
         while let Some((revision, Events(bytes))) = response.take_revision() {
             let _memory = reserve(bytes.len()).await;
+            // Copy a small revision, so that it does not keep the buffer of the whole response allocated.
             let bytes =
                 if bytes.len() < QUEUE_BYTES { Bytes::copy_from_slice(&bytes) } else { bytes };
             let _ = queue.send(Arrival { time, revision: (revision, Events(bytes)), _memory });
@@ -144,7 +148,7 @@ async fn read_events(
     }
 }
 
-/// Passes on the revisions with their leases, until the queue is closed and empty.
+/// Looks up the lease TTLs of the queued revisions, and sends both to the archiver, until the queue is closed and empty.
 async fn add_leases(
     source: &FeedSource,
     mut queue: UnboundedReceiver<Arrival>,
@@ -158,12 +162,14 @@ async fn add_leases(
             known = BTreeMap::new();
             known_since_ms = mono_ms();
         }
+
         let mut ids = BTreeSet::new();
         let mut oversized = None;
         for put in batch.iter().flat_map(|it| it.revision.1.iter()).filter(|it| it.version > 0) {
             ids.extend((put.lease != 0).then_some(put.lease));
             oversized = oversized.or_else(|| Oversized::of(&put.key, &put.value));
         }
+
         let began = Instant::now();
         while let Err(error) = look_up(source, &ids, &mut known).await {
             if queue.is_closed() {
@@ -171,6 +177,7 @@ async fn add_leases(
             }
             pause_for_retry(began, error).await?;
         }
+
         if let Some(oversized) = oversized {
             let _ = news.send(News::Oversized(oversized)).await;
         }
@@ -180,7 +187,7 @@ async fn add_leases(
     Ok(())
 }
 
-/// Adds the times to live of the leases that `known` lacks.
+/// Looks up the TTL of each lease that `known` lacks or records as ended, and adds it there.
 async fn look_up(
     source: &FeedSource,
     ids: &BTreeSet<i64>,
@@ -197,7 +204,7 @@ async fn look_up(
     Ok(())
 }
 
-/// Waits for the next attempt. Returns the error if the user is refused, or the time is up.
+/// Waits before the next attempt. Returns the error instead if it is about authentication or permissions, or if the retry timeout has passed.
 async fn pause_for_retry(began: Instant, error: Error) -> Result<(), Error> {
     if error.is_unauthenticated()
         || error.is_permission_denied()
@@ -223,7 +230,7 @@ async fn probe(source: &FeedSource, clock: &dyn Bucket, news: &Sender<News>) -> 
     }
 }
 
-/// Ignores failures. The probe notices a lost member, and the next base a missing right.
+/// Polls the fingerprint of the users and quotas. Failures are ignored: the probes detect a lost member, and the next base backup detects a missing permission.
 async fn ask_for_users(source: &FeedSource, news: &Sender<News>) -> ! {
     loop {
         if let Ok(users) = users(source).await {
@@ -233,9 +240,9 @@ async fn ask_for_users(source: &FeedSource, news: &Sender<News>) -> ! {
     }
 }
 
-/// Returns the value of [`Base::users`]. Switching access control on does not raise etcd's count. A change of
-/// the quotas raises none, since a new revision of the users would end every JWT. So it has their checksum too, within
-/// the 48 bits of a number in the name of an object.
+/// Returns the value for [`Base::users`], which changes whenever the users, roles or quotas change.
+///
+/// The auth revision alone is not enough. Enabling access control does not raise it in etcd, and a change of the quotas does not either, since that would invalidate every JWT. So the enabled flag and a checksum of the quotas are mixed in. The result stays within the 48 bits that a number in an object's name may have.
 async fn users(source: &FeedSource) -> Result<u64, Error> {
     let (status, quotas) = tokio::try_join!(source.auth_status(), source.quotas())?;
     let mut checksum = crc32fast::Hasher::new();
@@ -248,7 +255,7 @@ async fn users(source: &FeedSource) -> Result<u64, Error> {
     Ok(count ^ u64::from(checksum.finalize()) << 16)
 }
 
-/// A backup in a temporary file, and a key in it that mökv cannot hold.
+/// A downloaded backup: its description, its temporary file, and an example of a key that mökv cannot hold.
 pub(super) type Download = (Base, File, Option<Oversized>);
 
 /// Saves a backup in a temporary file, and verifies it.
@@ -259,14 +266,16 @@ pub(super) async fn download(
     let unwritable = |error| CliError::Failed(in_temporary_directory(error).to_string());
     let mut file =
         temporary_file().map(Paced::new).map_err(|error| CliError::Failed(error.to_string()))?;
+
     let users = users(&source).await?;
     let mut backup = source.backup().await?;
     let time_ms = clock.now_ms();
     while let Some((bytes, _)) = backup.next().await? {
-        // A slow disk must not delay the log.
+        // Write on another thread, so that a slow disk does not delay the watch and the log.
         let write = move || file.write_all(&bytes).map(|()| file);
         file = spawn_blocking(write).await.expect("a write does not panic").map_err(unwritable)?;
     }
+
     let file = file.file;
     let verify = move || backup::inspect(&file).map(|it| (it, file));
     let verified = spawn_blocking(verify).await.expect("a verification does not panic");

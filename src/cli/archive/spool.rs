@@ -1,4 +1,4 @@
-//! Keeps segments in temporary files. These have no name, so a killed process leaves nothing behind.
+//! Buffers segments in a temporary file while the bucket is slow or down. The file has no name, so a killed process leaves nothing behind.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -16,7 +16,7 @@ pub(super) fn temporary_file() -> io::Result<File> {
     tempfile::tempfile().map_err(in_temporary_directory)
 }
 
-/// The segments that wait for the bucket. The file is emptied whenever all are stored.
+/// A queue of the segments that wait for the bucket. Its file is truncated whenever the queue becomes empty.
 pub(super) struct FileSpool {
     file: File,
     ranges: VecDeque<Range<u64>>,
@@ -46,12 +46,20 @@ impl Spool for FileSpool {
             true => self.file.write_all_at(bytes, range.start).map_err(in_temporary_directory),
             false => Err(io::Error::other("--max-spool-bytes is reached")),
         };
-        if let Err(error) = &pushed
-            && !std::mem::replace(&mut self.is_reported, true)
-        {
-            warning!("{error}; the watch pauses until the bucket catches up");
+
+        match pushed {
+            Ok(()) => {
+                self.ranges.push_back(range);
+                true
+            }
+            Err(error) => {
+                if !self.is_reported {
+                    self.is_reported = true;
+                    warning!("{error}; the watch pauses until the bucket catches up");
+                }
+                false
+            }
         }
-        pushed.map(|()| self.ranges.push_back(range)).is_ok()
     }
 
     fn pop(&mut self) -> Option<Bytes> {
@@ -60,7 +68,7 @@ impl Spool for FileSpool {
         self.file.read_exact_at(&mut bytes, range.start).unwrap_or_else(|_| bytes.clear());
         if self.ranges.is_empty() {
             self.is_reported = false;
-            // This only frees space.
+            // A failure is harmless, because truncating only frees disk space.
             let _ = self.file.set_len(0);
         }
         Some(bytes.into())

@@ -1,4 +1,4 @@
-//! A bucket in memory, and a writer of regular logs. The benchmark and the fuzz targets use them too.
+//! An in-memory bucket, and a helper that builds simple log segments. The benchmark and the fuzz targets use them too.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Read};

@@ -1,4 +1,4 @@
-//! Tests archives as they age: heirs, overlaps, and buckets that keep or refuse deletes.
+//! Tests pruning and merging in archives as they age: replaced and overlapping timelines, and buckets that keep delete markers or reject deletes.
 
 use std::assert_matches;
 use std::collections::BTreeSet;
@@ -67,7 +67,7 @@ fn locked() -> (Arc<Locked>, [Timeline; 2]) {
     (locked, [1, 2].map(|number| Timeline::new(&bucket, number)))
 }
 
-/// Stores a revision for each second, and a base for each tenth.
+/// Stores a revision for each second, and a base backup for every tenth second.
 fn extend(timeline: &Timeline, begin_s: u64, seconds: RangeInclusive<u64>, retention_s: u64) {
     for second in seconds {
         let mut segment = segment_of(event(second), second * 1000);
@@ -80,7 +80,7 @@ fn extend(timeline: &Timeline, begin_s: u64, seconds: RangeInclusive<u64>, reten
     }
 }
 
-/// Prunes with the stored retentions. Returns the timelines that await the operator.
+/// Prunes with the stored retentions. Returns the expired timelines, which only the operator can delete.
 fn prune_by(timeline: &Timeline, by: Pruner) -> Vec<Outlived> {
     let policy = Policy { by, retention_ms: None, is_dry: false };
     let results = prune(&timeline.bucket, policy).expect("it is up");
@@ -88,7 +88,7 @@ fn prune_by(timeline: &Timeline, by: Pruner) -> Vec<Outlived> {
     results.into_iter().filter_map(|pruned| pruned.outlived).collect()
 }
 
-/// Returns each origin of a pruning that does not name a timeline, long after all of them have ended.
+/// Returns each initiator of a pruning that passes no timeline number, at a time long after all timelines have ended.
 fn unnamed() -> [Pruner; 4] {
     let archiver = |own| Pruner::Archiver { own, steady_ms: 1 << 40 };
 
@@ -97,7 +97,7 @@ fn unnamed() -> [Pruner; 4] {
 
 #[test]
 fn only_the_operator_deletes_a_last_state_and_exactly_when_it_is_reported() {
-    // The other cluster is an heir that dies at once, one that lives, or a neighbour that began first.
+    // The other cluster is a replacement that fails at once, a replacement that keeps running, or an unrelated cluster that began first.
     for (number, other_seconds, is_outlived) in
         [(1, 40..=41, false), (1, 40..=200, true), (2, 10..=200, true)]
     {
@@ -128,7 +128,7 @@ fn only_the_operator_deletes_a_last_state_and_exactly_when_it_is_reported() {
     }
 }
 
-/// Prunes once with a retention in the flag. Returns the result for the first pruned timeline.
+/// Prunes once with the given `--retention`. Returns the result for the first pruned timeline.
 fn prune_with(timeline: &Timeline, named: Option<u32>, retention_s: u64) -> Pruned {
     let retention_ms = Some(retention_s * 1000);
     let policy = Policy { by: Pruner::Operator(named), retention_ms, is_dry: false };
@@ -214,7 +214,7 @@ fn the_latest_restore_and_a_start_scan_no_log_of_a_deleted_timeline() {
     extend(heir, 100, 100..=101, 30);
     prune_by(lost, Pruner::Operator(Some(1)));
 
-    // Each scans the marker of the one base.
+    // The restore and the archiver's start each scan only one delete marker: that of the deleted base backup.
     bucket.scanned.store(0, Relaxed);
     let latest = Reader::open(&both, Some(Moment::END)).expect("it is up").locate(None);
     assert!(latest.is_ok_and(|point| (point.timeline, point.revision) == (2, 101)));
@@ -243,7 +243,7 @@ fn an_overlap_ends_once_either_timeline_has_been_silent_for_its_retention() {
     }
 }
 
-/// Stores a timeline that begins at revision `first`, and gets a revision each second and a base each tenth.
+/// Stores a timeline that begins at revision `first`, with a revision each second and a base backup every tenth.
 fn record(timeline: &Timeline, first: u64, seconds: RangeInclusive<u64>, retention_s: Option<u64>) {
     let begin_s = *seconds.start();
     for (revision, second) in (first..).zip(seconds) {
@@ -263,7 +263,7 @@ fn record(timeline: &Timeline, first: u64, seconds: RangeInclusive<u64>, retenti
     }
 }
 
-/// Returns the timeline that a refusal of the latest moment advises, or `None` if there is no refusal.
+/// Returns the timeline that the error recommends if a restore of the latest state is rejected, or else `None`.
 fn advised(timelines: &[Timeline]) -> Option<u32> {
     let [of_end, of_all] = [Some(Moment::END), None].map(|since| {
         let reader = Reader::open(timelines, since).expect("it is up");

@@ -4,7 +4,7 @@
 //! and the values of the root bucket describe the others. Numbers are little-endian.
 //!
 //! ```text
-//!  page     id u64, kind u16, count u16, further pages u32, then one of:
+//!  page     id u64, kind u16, count u16, overflow pages u32, then one of:
 //!  meta     magic u32, version u32, page size u32, flags u32, root u64, sequence u64,
 //!           free list u64, pages u64, transaction u64, FNV-1a of these fields u64
 //!  branch   `count` times: offset u32, key length u32, child u64;                   the keys
@@ -23,7 +23,7 @@ const MAGIC: u32 = 0xed0c_daed;
 const VERSION: u32 = 2;
 const BRANCH: u16 = 1;
 const LEAF: u16 = 2;
-/// The flag of a leaf's element whose value is a bucket.
+/// The flag that marks a leaf element whose value is a nested bucket.
 const BUCKET: u32 = 1;
 
 /// The size of the header of a page, of an element, and of the header of a bucket.

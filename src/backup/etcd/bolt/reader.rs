@@ -1,9 +1,8 @@
 //! Reads the buckets of a bbolt file, the database of etcd.
 //!
-//! Only the first two pages have a checksum, so every number is checked before it is used. A cursor
-//! holds one path of its tree, and reads no more pages than the file has.
+//! Only the first two pages have a checksum, so every number is checked before it is used. A cursor holds one path from the root of its tree. It reads no more pages than the file has, so a corrupt tree cannot make it loop.
 //!
-//! The crates for this format do not suit a file that may be damaged or large: bbolt-rs reads a mapping
+//! The crates for this format do not suit a file that may be corrupt or large: bbolt-rs reads a mapping
 //! of it through unsafe code and panics on a bad page, and bolt-lite reads all of it into memory.
 
 use std::io::{self, Read, Seek, SeekFrom};
@@ -13,11 +12,11 @@ use bytes::{Buf, Bytes};
 use super::{BRANCH, BUCKET, HEADER_BYTES, LEAF, MAGIC, META_BYTES, VERSION, fnv1a};
 use crate::backup::error::Error;
 
-/// etcd uses the page size of its machine.
+/// The page sizes that are accepted. etcd uses the memory page size of the machine that it runs on.
 const PAGE_SIZES: [u64; 5] = [4 << 10, 8 << 10, 16 << 10, 32 << 10, 64 << 10];
-/// The most bytes of a node. bbolt keeps up to four values in one, however large they are.
+/// The maximum size of a node. bbolt keeps up to four values in one node, however large they are.
 const MAX_NODE_BYTES: u64 = 256 << 20;
-/// The most levels of a tree. A branch has at least two children.
+/// The maximum depth of a tree. Each branch has at least two children, so no valid file comes near it.
 const MAX_DEPTH: usize = 40;
 
 /// Returns whether one of the first two pages has bbolt's magic number.
@@ -28,15 +27,15 @@ pub(crate) fn is_bolt(file: &mut (impl Read + Seek)) -> bool {
     };
     let magic = MAGIC.to_le_bytes();
     let at = HEADER_BYTES as u64;
-    // A value in a backup of mökv may look like the second page. Such a file has no zeros at 4.
+    // In a backup of mökv, a stored value could imitate the second meta page. So that page only counts if bytes 4 to 7 of the file are zero, which they never are in mökv's format.
     has(at, magic) || has(4, [0; 4]) && PAGE_SIZES.iter().any(|page| has(page + at, magic))
 }
 
-/// The last commit of a bbolt file.
+/// Reads a bbolt file as of its last commit.
 pub(crate) struct Bolt<R> {
     file: R,
     meta: Meta,
-    /// One of the first two pages is damaged, so `meta` may describe the commit before the last.
+    /// True if one of the two meta pages is corrupt, so that `meta` may describe the commit before the last.
     pub(crate) lacks_meta: bool,
 }
 
@@ -52,9 +51,9 @@ struct Meta {
 pub(crate) struct Cursor {
     /// The remaining elements of each node on the path from the root.
     path: Vec<Node>,
-    /// The key of the last element of a leaf.
+    /// The last leaf key that was returned, to check that the keys ascend.
     last_key: Bytes,
-    /// The pages that were read.
+    /// The number of pages that this cursor has read.
     pages: u64,
 }
 
@@ -73,16 +72,20 @@ impl<R: Read + Seek> Bolt<R> {
     /// Opens a file of `len_bytes`.
     pub(crate) fn open(mut file: R, len_bytes: u64) -> Result<Bolt<R>, Error> {
         let first = read_meta(&mut file, 0, 0, len_bytes);
+
+        // The second meta page begins one page into the file. If the first is corrupt, the page size is unknown, so try each.
         let may_be_size = |size: &u64| first.as_ref().ok().is_none_or(|it| it.page_bytes == *size);
         let offsets = PAGE_SIZES.into_iter().filter(may_be_size);
         let second = offsets.map(|at| read_meta(&mut file, 1, at, len_bytes)).reduce(Result::or);
+
         let (meta, lacks_meta) = match (first, second.expect("a meta page has a known size")) {
             (Ok(first), Ok(second)) if second.transaction > first.transaction => (second, false),
             (Ok(first), Ok(_)) => (first, false),
-            // A crash can tear one of them. bbolt then uses the other.
+            // A crash can tear one of the meta pages. bbolt then uses the other.
             (Ok(meta), Err(Error::Page(..))) | (Err(Error::Page(..)), Ok(meta)) => (meta, true),
             (Err(error), _) | (_, Err(error)) => return Err(error),
         };
+
         let needed = meta.pages.saturating_mul(meta.page_bytes);
         if len_bytes < needed {
             return Err(Error::Truncated { found: len_bytes, needed });
@@ -107,10 +110,12 @@ impl<R: Read + Seek> Bolt<R> {
             if key != name.as_bytes() {
                 continue;
             }
+
             let mut header = match target {
                 Target::Bucket(header) if header.len() >= HEADER_BYTES => header,
                 _ => return Err(Error::Page(page, "has an invalid bucket")),
             };
+
             let inline = header.split_off(HEADER_BYTES);
             let mut cursor = Cursor::new();
             match header.get_u64_le() {
@@ -122,7 +127,7 @@ impl<R: Read + Seek> Bolt<R> {
         Ok(None)
     }
 
-    /// Returns the next key of a bucket and its value. Both share the memory of their node.
+    /// Returns the next key of a bucket and its value. Both are slices of their node's buffer, and keep it allocated.
     pub(crate) fn next(&mut self, cursor: &mut Cursor) -> Result<Option<(Bytes, Bytes)>, Error> {
         match self.next_element(cursor)? {
             None => Ok(None),
@@ -149,6 +154,7 @@ impl<R: Read + Seek> Bolt<R> {
                 cursor.path.pop();
                 continue;
             };
+
             let page = node.page;
             if key <= cursor.last_key {
                 return Err(Error::Page(page, "has keys out of order"));
@@ -169,8 +175,10 @@ impl<R: Read + Seek> Bolt<R> {
         if !(2..pages).contains(&page) {
             return Err(Error::Page(page, "is in a tree, but not among the data pages"));
         }
+
         let mut bytes = vec![0; page_bytes as usize];
         read_at(&mut self.file, page * page_bytes, &mut bytes)?;
+
         let id = (&bytes[..]).get_u64_le();
         let node_pages = (&bytes[12..]).get_u32_le();
         let node_pages = u64::from(node_pages) + 1;
@@ -182,6 +190,7 @@ impl<R: Read + Seek> Bolt<R> {
                 "page {page} is too large: its values exceed {MAX_NODE_BYTES} bytes; delete them, and compact etcd"
             )));
         }
+
         cursor.pages += node_pages;
         if cursor.pages > pages
             || cursor.path.len() == MAX_DEPTH
@@ -189,6 +198,8 @@ impl<R: Read + Seek> Bolt<R> {
         {
             return Err(Error::Page(page, "is in a tree that repeats pages"));
         }
+
+        // Read the overflow pages, which directly follow the first page.
         bytes.resize((node_pages * page_bytes) as usize, 0);
         self.file.read_exact(&mut bytes[page_bytes as usize..])?;
         cursor.path.push(Node::parse(page, &bytes.into())?);
@@ -209,7 +220,7 @@ impl Node {
     }
 }
 
-/// Splits a node. bbolt writes keys and values without gaps, directly after the elements.
+/// Parses the elements of a node, or returns `None` if it is malformed. bbolt writes the keys and values without gaps, directly after the table of elements.
 fn elements(node: &Bytes) -> Option<Vec<(Bytes, Target)>> {
     let mut header = node.get(size_of::<u64>()..HEADER_BYTES)?;
     let kind = header.get_u16_le();
@@ -217,19 +228,23 @@ fn elements(node: &Bytes) -> Option<Vec<(Bytes, Target)>> {
     if kind != LEAF && (kind != BRANCH || count == 0) {
         return None;
     }
+
     let mut end = HEADER_BYTES * (1 + count);
     let table = node.get(HEADER_BYTES..end)?;
     let element = |(number, fields): (usize, &[u8; HEADER_BYTES])| {
         let mut fields = &fields[..];
         let flags = if kind == LEAF { fields.get_u32_le() } else { 0 };
+        // The offset is relative to the element, and must point to where the previous data ends.
         if HEADER_BYTES * (1 + number) + fields.get_u32_le() as usize != end {
             return None;
         }
+
         let mut take = |len_bytes: u32| {
             let range = end..end + len_bytes as usize;
             end = range.end;
             (end <= node.len()).then(|| node.slice(range))
         };
+
         let key = take(fields.get_u32_le())?;
         let target = match (kind, flags) {
             (BRANCH, _) => Target::Child(fields.get_u64_le()),
@@ -239,6 +254,7 @@ fn elements(node: &Bytes) -> Option<Vec<(Bytes, Target)>> {
         };
         Some((key, target))
     };
+
     table.as_chunks().0.iter().enumerate().map(element).collect()
 }
 
@@ -252,12 +268,14 @@ fn read_meta(
     if len_bytes < needed {
         return Err(Error::Truncated { found: len_bytes, needed });
     }
+
     let mut bytes = [0; META_BYTES + size_of::<u64>()];
     read_at(file, offset + HEADER_BYTES as u64, &mut bytes)?;
     let (mut fields, checksum) = bytes.split_at(META_BYTES);
     if fnv1a(fields).to_le_bytes() != checksum || fields.get_u32_le() != MAGIC {
         return Err(Error::Page(page, "has a wrong checksum"));
     }
+
     let [version, page_bytes, _flags] = [(); 3].map(|()| fields.get_u32_le());
     let [root, _sequence, _free_list, pages, transaction] = [(); 5].map(|()| fields.get_u64_le());
     if version != VERSION {
@@ -282,7 +300,7 @@ mod tests {
 
     use super::*;
 
-    /// Returns a node of keys with their children, or with their values if it is a leaf.
+    /// Encodes a node from keys and their child pages, or from keys and their values if it is a leaf.
     fn node(id: u64, kind: u16, elements: &[(&str, u64)]) -> Vec<u8> {
         let mut page = id.to_le_bytes().to_vec();
         let mut data = Vec::new();
@@ -337,7 +355,7 @@ mod tests {
 
     #[test]
     fn a_tree_that_is_none_is_refused() {
-        // Each level doubles the paths to the empty leaf.
+        // Both children of each branch are the same page, so each level doubles the number of paths to the empty leaf.
         let level = |id| node(id, BRANCH, &[("a", id + 1), ("b", id + 1)]);
         let shared: Vec<_> = (3..40).map(level).chain([node(40, LEAF, &[])]).collect();
         for (nodes, cause) in [

@@ -1,8 +1,6 @@
 //! Writes a bbolt file, the database of etcd, from front to back.
 //!
-//! The first two pages state the number of pages, and a stream cannot return to them. So the caller
-//! passes the records twice: to a writer that only counts, and then to one that knows the count. Each
-//! node follows its children, and the root is the last page.
+//! The first two pages state the number of pages, but a stream cannot seek back to fill that in. So the caller passes all records twice: first to a writer that only counts pages, and then to one that is given the size. Each node is written after its children, and the root is the last page.
 
 use bytes::{BufMut, Bytes};
 
@@ -13,15 +11,15 @@ const FREE_LIST: u16 = 16;
 const PAGE_BYTES: usize = 4 << 10;
 /// The size at which a leaf is closed. The rest of its last page is wasted.
 const LEAF_BYTES: usize = 32 << 10;
-/// The most children of a branch.
+/// The maximum number of children of a branch.
 const MAX_CHILDREN: usize = 112;
-/// The two meta pages and the free list.
+/// The number of pages at the start of the file: two meta pages and the free list.
 const FIRST_PAGES: u64 = 3;
 
-/// Takes the buckets in the order of their names, and the records of each in the order of their keys.
+/// Writes a bbolt file sequentially. The caller must add the buckets in the order of their names, and the records of each bucket in the order of their keys.
 #[derive(Debug)]
 pub(crate) struct BoltWriter {
-    /// The bytes that were not taken. `None` if the writer only counts.
+    /// The output that the caller has not taken yet. `None` if the writer only counts pages.
     out: Option<Vec<u8>>,
     pages: u64,
     /// The open leaf.
@@ -43,7 +41,7 @@ struct Node {
 }
 
 impl BoltWriter {
-    /// Begins a file of this size. Without the size, the writer only counts.
+    /// Begins a file of `len_bytes`. With `None`, the writer produces no output and only counts pages.
     #[must_use]
     pub(crate) fn new(len_bytes: Option<u64>) -> BoltWriter {
         let (leaf, root) = Default::default();
@@ -56,7 +54,7 @@ impl BoltWriter {
         }
     }
 
-    /// Adds a record to the open bucket. `put_value` must append `value_bytes`.
+    /// Adds a record to the open bucket. `put_value` must append exactly `value_bytes` bytes.
     pub(crate) fn push(
         &mut self,
         key: &[u8],
@@ -78,14 +76,17 @@ impl BoltWriter {
         if self.leaves.is_empty() || !self.leaf.elements.is_empty() {
             self.close_leaf();
         }
+
+        // Build the tree from the leaves up, until a single root is left.
         let mut level = std::mem::take(&mut self.leaves);
         while level.len() > 1 {
-            // bbolt cannot delete below a branch with one child, so the children are divided evenly.
+            // bbolt cannot delete keys below a branch that has only one child, so divide the children evenly among the branches.
             let len = level.len();
             let count = level.len().div_ceil(MAX_CHILDREN);
             let children = |at: usize| &level[at * len / count..(at + 1) * len / count];
             level = Vec::from_fn(count, |at| self.write_branch(children(at)));
         }
+
         self.root.note(name.as_bytes(), HEADER_BYTES, BUCKET.into());
         self.root.data.put_slice(name.as_bytes());
         self.root.data.put_u128_le(level[0].1.into());
@@ -119,16 +120,18 @@ impl BoltWriter {
         self.write(BRANCH, branch)
     }
 
-    /// Returns the first key of the node, and its page.
+    /// Writes a node, and returns its first key and its page number.
     fn write(&mut self, kind: u16, node: Node) -> (Vec<u8>, u64) {
         let page = self.pages;
         let pages = node.len_bytes().div_ceil(PAGE_BYTES);
         self.pages += pages as u64;
         let Some(out) = &mut self.out else { return (node.first_key, page) };
         assert!(node.data.len() == node.data_bytes, "a value has its announced length");
+
         let end = out.len() + pages * PAGE_BYTES;
         put_header(out, page, kind, node.elements.len(), pages);
-        // An offset counts from its element.
+
+        // Each element stores the offset of its key relative to the element itself.
         let mut offset = HEADER_BYTES * node.elements.len();
         for (key_bytes, value_bytes, extra) in node.elements {
             let fields = match kind {
@@ -138,6 +141,7 @@ impl BoltWriter {
             fields.into_iter().for_each(|field| out.put_u32_le(field));
             offset = offset + key_bytes + value_bytes - HEADER_BYTES;
         }
+
         out.put_slice(&node.data);
         out.resize(end, 0);
         (node.first_key, page)
