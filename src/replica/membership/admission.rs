@@ -1,49 +1,35 @@
-//! Decides whether a change of the members is allowed. Each rule stands here once, for requests of
-//! servers, operators, etcd's tools and the leader itself.
+//! Decides whether a membership change is allowed. All rules for such changes are in this file, whether the request comes from a server, an operator, etcd's member API or the leader itself.
 //!
 //! # Joining
 //!
 //! - A new server has no data, so a quorum that counted it could stall. It therefore joins as a learner.
-//! - An older release could not apply the log. A server joins only if it knows the format that the members use, or
-//!   are about to use.
-//! - A removed server may still run, and a supervisor may restart it with an empty directory. The leader refuses a
-//!   removed id, and a URL that `MemberRemove` has barred.
-//! - Two servers may be given one name by mistake. The second does not join while the first may be alive.
-//! - A member gets all keys. With access control and without TLS, only an [expected](super::expectation) server joins.
+//! - An older release could not apply the log. A server joins only if it supports the store format that the members use, or are about to use.
+//! - A removed server may still run, and a supervisor may restart it with an empty directory. The leader therefore rejects a removed node id, and a peer URL that `MemberRemove` has barred.
+//! - Two servers may be given the same name by accident. The second cannot join while the first may be alive.
+//! - A member receives all keys. So with access control and without TLS, only an [expected](super::expectation) server joins.
 //! - If `MemberAdd` or the bootstrap has reserved a member id for a server, the server takes that id when it joins.
-//! - If a seed's name does not resolve, the leader keeps dead non-voters, because one may be that
-//!   [standby](super::standby). A full cluster removes one to admit a new server.
+//! - If a seed's host name does not resolve, the leader keeps dead non-voters, because that seed may be one of them, which would make it a [standby](super::standby). A full cluster removes one such non-voter to admit a new server.
 //!
 //! # Voting
 //!
-//! - If a voter is dead when a learner has caught up, the learner takes its vote. The dead voter becomes a learner: it
-//!   keeps its data, and votes again if it returns.
-//! - If no voter is dead, the learner becomes an additional voter, which may enlarge the quorum. It waits while a
-//!   voter is failing, since it may have come to replace that one. It also waits if the quorum would depend on it.
-//! - A new leader may not have heard from a server with the setting `non-voter`. So that server gets the seat of a
-//!   learner that waits for `MemberPromote`, and that call is refused while the server has the setting.
-//! - A voter that restarts with `non-voter` is demoted on the conditions of a removal.
+//! - If a voter is dead when a learner has caught up, the learner takes its vote. The dead voter becomes a learner: it keeps its data, and votes again if it returns.
+//! - If no voter is dead, the learner becomes an additional voter, which may enlarge the quorum. The promotion waits while a voter is failing, because the learner may have been started to replace that voter. It also waits if the quorum would depend on the learner.
+//! - A new leader may not have heard from a server with the setting `non-voter`, and could promote it. So the member entry of such a server is marked as a learner that waits for `MemberPromote`, and that call is rejected while the server has the setting.
+//! - A voter that restarts with `non-voter` is demoted under the same conditions as a removal.
 //!
 //! # Replacing
 //!
-//! - A server with a member's name and a new id has lost its disk. Once it has caught up and the old member is not
-//!   alive, it replaces that member in one joint change.
-//! - A server that was removed for its silence rejoins by itself. If a member has its name by then, that member is
-//!   its replacement, so the server stays out.
-//! - A server with damaged data asks to become a learner. It waits while another member heals.
-//! - A damaged copy of a directory could replace its original in that way. So with `confirm-moves`, the cluster or the
-//!   server's own files must list the server's address. A former member heals unless its files list another one.
+//! - A server with a member's name and a new node id has lost its disk. Once it has caught up and the old member is not alive, it replaces that member in one joint change.
+//! - A server that the dead-member timeout has removed rejoins automatically. If a member has its name by then, that member is its replacement, so the server is rejected.
+//! - A server with corrupt data asks to become a learner under a new id. It waits while another member heals.
+//! - A corrupt copy of a data directory could replace the original member in that way. So with `confirm-moves`, the cluster or the server's own files must list the server's address. A removed member may heal unless its files list a different address.
 //!
 //! # Leaving
 //!
-//! - A living voter is removed only at its own request, or by `MemberRemove`. A dead one is removed at an operator's
-//!   request, or after `dead-server-timeout-ms`.
-//! - A removal needs a majority of the old voters and of the new ones. If either were unhealthy, the cluster would
-//!   stall in the joint configuration, so the removal waits.
-//! - Removals of dead voters could shrink a cluster until it survives no failure, so `min-voters` must remain. If a
-//!   voter asks to leave at that limit, a living learner takes its vote. Force and `MemberRemove` ignore the limit.
-//! - If a leaving voter would leave only two, a dead learner gets the third vote. Three voters need no larger
-//!   quorum than two, and that member can help to elect a leader as soon as it returns.
+//! - A live voter is removed only at its own request, or by `MemberRemove`. A dead voter is removed at an operator's request, or after `dead-server-timeout-ms`.
+//! - A removal needs a majority of the old voters and of the new voters. If either were unhealthy, the cluster would stall in the joint configuration, so the removal waits.
+//! - Removals of dead voters could shrink a cluster until it survives no failure, so `min-voters` must remain. If a voter asks to leave at that limit, a live learner takes its vote. A forced removal and `MemberRemove` ignore the limit.
+//! - If only two voters would remain after one leaves, a dead learner gets the third vote. Three voters need no larger quorum than two, and that member can help to elect a leader as soon as it returns.
 
 use thiserror::Error;
 
@@ -55,44 +41,45 @@ use crate::types::{
     MemberChange, NodeId, Profile, Seat, are_urls, overlap,
 };
 
-/// A request for one change of the members.
+/// A request for one membership change.
 #[derive(Clone, Debug)]
 pub(crate) enum Request<'a> {
-    /// Adds a living server of the cluster as a learner.
+    /// Adds a live server, which gossips with this cluster's id, as a learner.
     Join(NodeId, Member),
-    /// Adds a server with damaged data as a learner. A copy of the data needs this many bytes.
+    /// Adds a server with corrupt data as a learner. The number is the disk space, in bytes, that its new copy of the data needs.
     Heal(&'a HealRequest, u64),
     /// Makes a learner a voter.
     Promote(NodeId),
-    /// Makes a dead voter a learner, or gives a non-voter its seat.
+    /// Turns a dead voter into a learner, or marks a member with the setting `non-voter` as a permanent learner.
     Demote(NodeId),
     Remove(NodeId, Cause),
-    /// A request of etcd's tools that is not [done](Configuration::has_done).
+    /// A request through etcd's member API that the configuration does not [reflect yet](Configuration::has_done).
     Tool(&'a MemberChange),
 }
 
 /// The reason for a removal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Cause {
-    /// The member asks for it, or an operator does for a dead one.
+    /// The member has asked to leave, or an operator has asked to remove a dead member.
     Leaves {
         is_forced: bool,
     },
+    /// The member has been dead for `dead-server-timeout-ms`.
     Dead,
-    /// The member that this learner was to replace has returned.
+    /// This learner was to replace a member with the same name, and that member has returned.
     Returned,
-    /// `MemberRemove`.
+    /// A client has called `MemberRemove`.
     Expelled,
 }
 
-/// A change that the leader should propose.
+/// A membership change that the leader should propose: the new configuration, and a reason for the log.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Change {
     pub(crate) target: Configuration,
     pub(crate) reason: String,
 }
 
-/// The reason why a request is not admitted now. A server that asks to heal logs the text.
+/// The reason why a membership change is not allowed now. A server that asks to heal receives the message, and logs it.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub(crate) enum Refusal {
     #[error("this member was removed from the cluster")]
@@ -179,13 +166,13 @@ pub enum LeaveError {
 }
 
 impl Refusal {
-    /// Returns the answer to a server with damaged data.
+    /// Converts this rejection into the response to a heal request. Unless the rejection is final, the server keeps retrying.
     pub(crate) fn to_heal_answer(&self) -> (HealAnswer, String) {
         let is_final = matches!(self, Self::Expelled | Self::NoRoom { .. } | Self::TooOld { .. });
         (if is_final { HealAnswer::Refused } else { HealAnswer::Pending }, self.to_string())
     }
 
-    /// Returns the error for a tool.
+    /// Converts this rejection into the error that etcd's member API returns.
     pub(crate) fn to_change_refusal(&self) -> ChangeRefusal {
         match *self {
             Self::Invalid(refusal) => refusal,
@@ -207,7 +194,7 @@ impl Refusal {
         }
     }
 
-    /// Returns the leader's log event for a server that cannot join or vote, if an operator can change that.
+    /// Returns the event that the leader logs when a server cannot join or be promoted, or `None` if the rejection needs no action from an operator.
     pub(super) fn to_event(&self, id: NodeId, name: String) -> Option<Event> {
         match *self {
             Self::TooOld { known, required } => Some(Event::TooOld { name, known, required }),
@@ -226,7 +213,7 @@ impl Refusal {
 
 type Admitted = Result<Change, Refusal>;
 
-/// Returns the change that fulfils a request.
+/// Checks a request against the membership rules, and returns the change that fulfils it.
 pub(crate) fn admit(view: &View<'_>, request: &Request<'_>) -> Admitted {
     let mut change = match *request {
         Request::Join(id, ref member) => join(view, id, member),
@@ -237,7 +224,7 @@ pub(crate) fn admit(view: &View<'_>, request: &Request<'_>) -> Admitted {
         Request::Tool(change) => manage(view, change),
     }?;
 
-    // A reservation counts as a member. Released clusters may be above the limit with theirs.
+    // Reservations count towards the member limit. A cluster created by an earlier release may already exceed the limit with its reservations, so its current size is allowed too.
     let size = |it: &Configuration| it.members.len() + it.roster.reservations().count();
     let limit = MAX_MEMBERS.max(size(view.configuration));
     let fits =
@@ -260,12 +247,11 @@ pub(crate) fn admit(view: &View<'_>, request: &Request<'_>) -> Admitted {
 
 /// Asserts the rules that hold for every admitted change.
 ///
-/// Callers also ask about changes that they do not propose: on a follower, in a joint configuration, or for a server
-/// that has joined already. So these rules compare `target` with the present configuration, and assume nothing of it.
+/// Callers also check changes that they do not propose: on a follower, in a joint configuration, or for a server that has joined already. So these assertions only compare `target` with the current configuration, and assume nothing about that configuration.
 fn assert_safe(view: &View<'_>, target: &Configuration) {
     let present = view.configuration;
 
-    // A leader hands over first, and its successor makes the change.
+    // A leader never removes or demotes itself. It transfers leadership first, and the next leader makes the change.
     let keeps_vote = target.voters.contains(&view.local) || !present.voters.contains(&view.local);
     assert!(keeps_vote, "a server takes its own vote: {target:?}");
 
@@ -317,6 +303,8 @@ fn heal(view: &View<'_>, request: &HealRequest, copy_bytes: u64) -> Admitted {
     let urls = [format!("http://{}", request.peer_addr)];
     let known = Format(request.format.try_into().unwrap_or(u8::MAX));
     let target = with_learner(view, NodeId(request.node), &request.member(), Some(known), &urls)?;
+
+    // Only one member heals at a time. A healing member is a learner with the name of another member.
     let is_healing = |other: &NodeId| {
         view.name(*other) != name
             && view.silent_ms(*other) < HEALING_SILENCE_MS
@@ -328,20 +316,20 @@ fn heal(view: &View<'_>, request: &HealRequest, copy_bytes: u64) -> Admitted {
     Ok(Change { target, reason: format!("{name} has damaged data and returns as a learner") })
 }
 
-/// Returns whether a server that asks to heal may run with a copy of another server's directory.
+/// Returns whether a server that asks to heal may be running on a copy of another server's data directory.
 fn may_be_copy(view: &View<'_>, request: &HealRequest) -> bool {
     if view.lists(&request.peer_addr) {
         false
     } else if request.old_node.is_some_and(|old| view.configuration.contains(NodeId(old))) {
-        // A copy may have taken the member's seat to another address, and made the original outdated.
+        // The old member is still in the cluster, at another address. Trust the requester only if its own files list it at its current address: it is then the original, and a copy may have moved the member entry elsewhere.
         !request.is_in_place
     } else {
-        // The cluster forgets the address of a member that it removes for its silence. That one displaces no member.
+        // The old member is gone, and the cluster forgets the address of a member that the dead-member timeout removes. Such a server may heal, unless its files list another address or it would replace a member with its name.
         request.is_elsewhere || view.namesakes(&request.name, NodeId(request.node)).next().is_some()
     }
 }
 
-/// Checks that a server may get the keys.
+/// Checks that a server may join, and so receive all keys. With access control, the leader must [expect](super::expectation) it.
 fn check_expected(view: &View<'_>, id: NodeId, server: &Member) -> Result<(), Refusal> {
     if view.gate == Gate::Open || view.expects(id, server) {
         return Ok(());
@@ -355,13 +343,14 @@ fn check_expected(view: &View<'_>, id: NodeId, server: &Member) -> Result<(), Re
     }
 }
 
-/// Returns whether a server is a member, or was removed only for its silence.
+/// Returns whether a server is a member, or was removed only by the dead-member timeout.
 fn may_return(configuration: &Configuration, id: NodeId) -> bool {
     configuration.contains(id) || configuration.roster.has_timed_out(id)
 }
 
-/// Returns the configuration with a new learner in place of the learners with its name. The server
-/// knows formats up to `known`, and stays out if a tool has barred `urls`.
+/// Returns the configuration with `id` as a new learner, which replaces any learners with the same name.
+///
+/// `known` is the latest store format that the server supports. The server is rejected if `MemberRemove` has barred one of `urls`.
 fn with_learner(
     view: &View<'_>,
     id: NodeId,
@@ -384,30 +373,33 @@ fn with_learner(
     {
         return Err(Refusal::Barred);
     }
+
     let mut target = view.configuration.clone();
     let old_learners: Vec<NodeId> =
         view.namesakes(&member.name, id).filter(|id| target.learners.contains(id)).collect();
     let held =
         old_learners.iter().filter_map(|old| target.roster.seat_of(*old)).find(|it| it.is_learner);
-    // The settings of a member that heals may be from before a `member update`.
+
+    // A healing member may still have its settings from before an `etcdctl member update`, so it inherits the updated member entry.
     let mut seats = view.namesakes(&member.name, id).filter_map(|old| target.roster.seat_of(old));
     let moved = seats.find(|it| it.moved_to().as_ref() == Some(&member.peer_addr));
     let inherited = held.or(moved).map(|seat| Seat { id: id.0, node: id.0, ..seat.clone() });
+
     old_learners.into_iter().for_each(|old| target.remove(old));
     take_reservation(view, id, member, &mut target);
-    // `MemberAdd` may have named the address in another spelling.
+    // Lift the bar on these URLs. `MemberAdd` may have lifted it only for another spelling of the same address.
     target.roster.unbar(urls);
     if target.roster.seat_of(id).is_none() {
         target.roster.seats.extend(inherited);
     }
+
     target.learners.insert(id);
     target.members.insert(id, member.clone());
     hold_non_voter(view, id, &mut target);
     Ok(target)
 }
 
-/// Gives a server the reservation with its address, or else with its name. Only those of absent founders have
-/// names, and such a server may have moved since.
+/// Assigns a joining server the reserved member entry that has its address, or else the one that has its name. Only reservations for absent initial members have names, and such a server may have moved since the bootstrap.
 fn take_reservation(view: &View<'_>, id: NodeId, member: &Member, target: &mut Configuration) {
     let Some(profile) = view.profiles.get(&id) else { return };
     let mut reservations = view.configuration.roster.reservations();
@@ -420,7 +412,7 @@ fn take_reservation(view: &View<'_>, id: NodeId, member: &Member, target: &mut C
     }
 }
 
-/// Marks the seat of a non-voter, so that no leader promotes it by itself.
+/// Marks the member entry of a server with the setting `non-voter` as a learner, so that no leader promotes it automatically.
 fn hold_non_voter(view: &View<'_>, id: NodeId, target: &mut Configuration) {
     if !view.wants_no_vote(id) {
         return;
@@ -465,7 +457,7 @@ fn promote(view: &View<'_>, id: NodeId) -> Admitted {
     Ok(Change { target, reason })
 }
 
-/// Returns the configuration in which a learner votes, in place of the members with its name.
+/// Returns the configuration in which the learner `id` is a voter, and other members with the same name are removed.
 fn with_voter(view: &View<'_>, id: NodeId) -> Result<Configuration, Refusal> {
     let name = view.name(id);
     if view.wants_no_vote(id) {
@@ -502,7 +494,7 @@ fn demote(view: &View<'_>, id: NodeId) -> Admitted {
     Ok(Change { target, reason: format!("{} {cause}", view.name(id)) })
 }
 
-/// Checks that the cluster can do without a member, and keeps `min_voters`.
+/// Checks that the member `id` can be removed or demoted: at least `min_voters` voters and a healthy majority must remain, and it must not be this server.
 fn check_loss_of(view: &View<'_>, id: NodeId, min_voters: usize) -> Result<(), Refusal> {
     let voters = &view.configuration.voters;
     if voters.iter().eq([&id]) {
@@ -525,7 +517,7 @@ fn remove(view: &View<'_>, id: NodeId, cause: Cause) -> Admitted {
         (Err(refusal @ Refusal::TooFewVoters { .. }), Cause::Leaves { .. }) => {
             return replace(view, id).unwrap_or(Err(refusal));
         }
-        // A dead or abandoned learner goes even while the voters are unhealthy.
+        // Remove a learner that is dead or no longer needed, even while the voters lack a healthy majority.
         (Err(Refusal::Unhealthy), Cause::Dead | Cause::Returned) if is_learner => {}
         (result, _) => result?,
     }
@@ -546,7 +538,7 @@ fn remove(view: &View<'_>, id: NodeId, cause: Cause) -> Admitted {
         }
         Cause::Returned => format!("{name} has returned with its data"),
         Cause::Expelled => {
-            // A supervisor may restart a running member after its tool has emptied its directory.
+            // After a tool has emptied the directory of a running member, a supervisor may restart it. Bar its URLs, or it would join again as a new server.
             let barred = if view.may_be_alive(id) { view.urls_of(id) } else { Vec::new() };
             target.roster.expel(id, &barred);
             format!("{name} is removed")
@@ -555,8 +547,7 @@ fn remove(view: &View<'_>, id: NodeId, cause: Cause) -> Admitted {
     Ok(Change { target, reason })
 }
 
-/// Returns a dead learner that should vote in `target`, because that has too few voters, and an even number. One more
-/// then needs no larger quorum, and can help to elect a leader as soon as it returns.
+/// Returns a dead learner that should become a voter in `target`, if `target` has an even number of voters and fewer than `min_voters`. One more voter then needs no larger quorum, and can help to elect a leader as soon as it returns.
 fn missing_voter(view: &View<'_>, target: &Configuration) -> Option<NodeId> {
     let voters = target.voters.len();
     if voters % 2 == 1
@@ -565,7 +556,7 @@ fn missing_voter(view: &View<'_>, target: &Configuration) -> Option<NodeId> {
     {
         return None;
     } else if view.aspirants().any(|id| view.may_be_alive(id)) {
-        // The living one is promoted as usual.
+        // A live learner is available, and the normal promotion will give it the vote.
         return None;
     }
     view.aspirants().find(|id| view.namesakes(view.name(*id), *id).next().is_none())
@@ -588,10 +579,12 @@ fn replace(view: &View<'_>, id: NodeId) -> Option<Admitted> {
     }))
 }
 
+/// Returns the change for a request of etcd's member API: add, update, promote or remove.
 fn manage(view: &View<'_>, change: &MemberChange) -> Admitted {
     let id = change.id;
     let node = view.configuration.node_of(change.id);
     let is_reserved = view.configuration.roster.reservations().any(|it| it.id == id);
+
     match (change.kind(), node) {
         (ChangeKind::AddVoter | ChangeKind::AddLearner, _) => {
             let mut target = unbarred(view, change)?;
@@ -622,7 +615,7 @@ fn manage(view: &View<'_>, change: &MemberChange) -> Admitted {
     }
 }
 
-/// Returns the configuration in which the URLs of a request are not barred, unless another member has one.
+/// Validates the peer URLs of an add or update request, and returns the configuration in which they are no longer barred. Fails if they are malformed, or if another member has one of them.
 fn unbarred(view: &View<'_>, change: &MemberChange) -> Result<Configuration, Refusal> {
     let urls = &change.peer_urls;
     if !are_urls(urls) || change.id == 0 {

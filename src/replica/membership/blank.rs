@@ -1,8 +1,6 @@
-//! Decides when a member without data gives its cluster up.
+//! Decides when a member without data abandons a cluster that has lost all its data.
 //!
-//! Only data binds a server. A blank one has no entry, snapshot or vote, and keeps asking its seeds. The cluster id
-//! that it has stored keeps it from bootstrapping, until their answers show that the cluster is lost.
-//! It then needs a new node id, because gossip and quarantined files tie an id to one cluster.
+//! A *blank* member has stored a cluster id, but no log entry, snapshot or vote, so it has nothing to lose. The stored id prevents it from bootstrapping or joining another cluster. It therefore keeps polling its seeds, and abandons the id once their responses show that the cluster is lost. It then needs a new node id, because gossip and quarantined files assume that a node id belongs to only one cluster.
 
 use std::collections::BTreeSet;
 
@@ -14,15 +12,15 @@ use crate::replica::config::MAX_MEMBERS;
 use crate::replica::waiting::Waiting;
 use crate::types::{ClusterId, Index, NodeId, Profile, ServerInfo};
 
-/// The time for which the answers must show that a cluster is lost. Its members may be restarting.
+/// How long the seeds' responses must show that a cluster is lost before it is abandoned. The delay covers members that are only restarting.
 const CONFIRM_MS: u64 = 3_000;
 
-/// The time since when the cluster of a blank member seems lost.
+/// The time since which the cluster of a member without data has appeared to be lost.
 #[derive(Debug, Default)]
 pub(super) struct LossTimer(Option<u64>);
 
 impl LossTimer {
-    /// Returns the ending of a member that gives `cluster` up now.
+    /// Updates the timer. Once `cluster` has appeared lost for long enough, returns the shutdown reason with which this member abandons it.
     pub(super) fn advance(
         &mut self,
         cluster: ClusterId,
@@ -42,7 +40,7 @@ impl LossTimer {
     }
 }
 
-/// Returns the reason why no leader admits a blank member of `cluster`, if the leader or its seeds show one.
+/// Returns why this member of `cluster` has received no data from a leader yet, if the leader's peer info or the seeds' responses show a reason.
 pub(super) fn waiting<R>(
     cluster: ClusterId,
     discovery: &Discovery,
@@ -72,7 +70,7 @@ pub(super) fn waiting<R>(
     }
 }
 
-/// Returns whether a server has no entry, snapshot or vote.
+/// Returns whether a server has no log entry, snapshot or vote.
 pub(super) fn is_blank(raft: &Raft) -> bool {
     let outline = raft.outline();
     outline.last.index == Index(0) && outline.hard_state.vote.is_none() && !raft.is_installing()
@@ -82,10 +80,9 @@ fn is_blank_and_leaderless(raft: &Raft) -> bool {
     is_blank(raft) && raft.leadership().1.is_none()
 }
 
-/// Returns whether no seed has data of `cluster`, and either all seeds answer and say the same of theirs, or
-/// another cluster serves in its place.
+/// Returns whether `cluster` appears to be lost. No seed may have its data. In addition, either all seeds respond and report the same of their own seeds, or another cluster is taking its place.
 pub(super) fn is_lost(cluster: ClusterId, discovery: &Discovery) -> bool {
-    // A restored seed may hear a survivor that this server does not.
+    // A restored seed may reach a surviving member that this server cannot. So it counts as a replacement only if all of its own seeds respond, and none has data of the cluster.
     let is_successor = |seed: &ServerInfo| match seed.as_searching() {
         Some(search) => {
             search.copy.is_some() && search.hears_all_seeds && !search.surviving.contains(&cluster)
@@ -100,7 +97,7 @@ pub(super) fn is_lost(cluster: ClusterId, discovery: &Discovery) -> bool {
         && (are_all_heard && discovery.has_seeds() || discovery.poll.servers().any(is_successor))
 }
 
-/// Returns the serving clusters that a server may enter in place of the `lost` one: its successors, or else all.
+/// Returns the clusters with a leader that this server could join instead of the `lost` one. If some were created from `lost` by a forced recovery, returns only those.
 fn heirs(lost: ClusterId, discovery: &Discovery) -> BTreeSet<ClusterId> {
     let members = discovery.poll.servers().filter_map(ServerInfo::as_member);
     let serving = members.filter(|member| member.has_leader);

@@ -1,14 +1,14 @@
-//! Hashes a restored copy, so that founders know which of them have the same state.
+//! Hashes a restored store, so that the initial members of a restored cluster can check whether they have the same state.
 
 use crate::store::{Reader, StateHash, Store, View};
 use crate::types::CopyState;
 
-/// The payload that is hashed at once. The server has no clients yet, but must answer other founders.
+/// The number of bytes hashed in one step. The server has no clients yet, but must respond to the other initial members between steps.
 const STEP_BYTES: usize = 8 << 20;
-/// A page has at most this part of it, and about a thousand keys.
+/// The number of pages read in one step. A page is also limited to about a thousand keys, so a step needs several pages if keys are small.
 const STEP_PAGES: usize = 32;
 
-/// A hash of all that a snapshot of the store has.
+/// Computes, in steps, a hash of everything that a snapshot of the store would contain.
 #[derive(Debug)]
 pub(super) struct CopyHash {
     view: View,
@@ -20,7 +20,7 @@ impl CopyHash {
         CopyHash { view: store.open_snapshot(Reader::Server), hash: StateHash(store.revision().0) }
     }
 
-    /// Hashes the next part of the store. Returns the result after the last one.
+    /// Hashes the next part of the store. Returns the result once the whole store is hashed.
     pub(super) fn step(&mut self, store: &mut Store) -> Option<CopyState> {
         for _ in 0..STEP_PAGES {
             let page = store

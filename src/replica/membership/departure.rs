@@ -1,37 +1,24 @@
 //! Stops this server, transfers its leadership, and removes members at their own request or an operator's.
 //!
-//! Any member takes an operator's request. A follower checks it against its own view, forwards it,
-//! and watches for the effect. The leader checks it again and sends no reply.
+//! Any member accepts an operator's request. A follower checks it against its own view, forwards it to the leader, and watches for the effect. The leader checks it again, and sends no response.
 //!
-//! A server announces its shutdown, so that stopping members do not pass leadership around. It still
-//! accepts a transfer that has crossed the announcement: a refusal would block writes until that times out.
-//! If all voters stop, the leader serves their last calls, and steps down when it loses its majority.
+//! A server announces its shutdown, so that stopping members do not pass leadership to each other. It still accepts a transfer that was sent before the announcement arrived, because a rejection would block writes until the transfer times out. If all voters stop, the leader serves their last calls, and steps down when it loses its majority.
 //!
-//! The leader notifies the removed servers that gossip finds. One that was removed for its silence starts again as a
-//! new server, unless another member has its name before it is admitted. It deletes its old files once it has caught up
-//! with the same cluster. Any other removed server stops, and keeps them. No file records a rejoin, so after a crash
-//! the old files stay.
+//! The leader notifies the removed servers that gossip finds. A server that the dead-member timeout has removed restarts as a new server, unless another member takes its name before it is admitted. It deletes its old files once it has caught up with the same cluster. Any other removed server stops, and keeps its files. No file records a rejoin, so after a crash the old files stay.
 //!
-//! The log marks the removals for silence. Marking the deliberate ones instead would bring back servers that an earlier
-//! release has removed, and that release would refuse to heal the marked ones.
+//! The configuration marks the removals by timeout, not the deliberate ones. Otherwise servers that an earlier release has removed, without any mark, would rejoin, and that release would not let the marked servers heal.
 //!
-//! A machine that boots without its volume starts an empty server, which replaces the member. When the volume is back, so
-//! is the removed server. It has the address of its replacement, which therefore cannot run. So this server exits with a
-//! failure, and its supervisor starts a third one, which takes that place. But one host name may lead to two machines.
-//! If the replacement goes on answering beside the removed server, that one is a retired machine, and stops as usual.
-//! If the timeout has removed the replacement meanwhile, the leader still recognizes this case for
-//! as long as gossip remembers that server, which is a day.
+//! A machine that boots without its volume starts an empty server, which replaces the member. When the volume is back, the removed server starts again. It occupies the address of its replacement, which therefore cannot run. So the removed server exits with a failure, and its supervisor starts a third server, which becomes the member. But one host name may lead to two machines. If the replacement keeps responding while the removed server runs, the removed server is on a retired machine, and stops as usual. If the timeout has removed the replacement meanwhile, the leader still recognizes this case for as long as gossip remembers the replacement, which is a day.
 //!
-//! A displaced server gossips only with its seeds,
-//! and the cluster keeps no address of a removed member. So a displaced server without a majority asks:
+//! A server at an [unconfirmed address](super::links) gossips only with its seeds, and the cluster keeps no address of a removed member. Such a server might never learn of its removal, so it asks while it lacks a majority:
 //!
 //! ```text
-//!   displaced ── request, with its former address ───> each member in its log
-//!             <──────────── "removed" ──────────────   it reports that, and keeps its data
-//!   former address <──────── gossip ────────────────   if that reaches it, the leader's notice follows
+//!   moved server ── request, with its former address ───> each member in its configuration
+//!                <──────────── "removed" ──────────────   the server logs that, and keeps its data
+//!   former address <─────────── gossip ────────────────   if that reaches the server, the leader's notice follows
 //! ```
 //!
-//! No member dials the new address on that question, so a copy stays outside its original's cluster.
+//! No member dials the new address because of that request, so a copy of a data directory stays outside the original's cluster.
 
 use std::collections::BTreeMap;
 
@@ -46,55 +33,54 @@ use crate::replica::config::{MAX_MEMBERS, Rejoin};
 use crate::replica::message::PeerMessage;
 use crate::types::{NodeId, ServerInfo, StateRequest};
 
-/// A request to leave expires after this time unless it is repeated. Its server may have crashed or
-/// lost its connections.
+/// A removal request expires after this time unless it is repeated, because the requester may have crashed or lost its connections.
 const LEAVE_REQUEST_MS: u64 = 1_000;
-/// The interval at which the leader notifies living servers that they were removed.
+/// The interval at which the leader notifies removed servers that are still running.
 const NOTIFY_REMOVED_INTERVAL_MS: u64 = 1_000;
-/// The interval at which a displaced server without a majority asks whether it was removed.
+/// The interval at which a server at an unconfirmed address asks whether it was removed, while it lacks a majority.
 const ASK_INTERVAL_MS: u64 = 5_000;
 
-/// The servers that are about to go.
+/// Tracks the shutdown or removal of this server, and the pending removals of other members.
 #[derive(Debug, Default)]
 pub(crate) struct Departures {
     own: Departure,
-    /// This server has caught up after a removal for its silence.
+    /// This server has rejoined and caught up, after the dead-member timeout had removed it.
     has_rejoined: bool,
     /// The members with a recent request to be removed, including this server.
     leaving: BTreeMap<NodeId, LeaveRequest>,
-    /// As the leader: the next time to notify removed servers.
+    /// On the leader: the next time to notify removed servers.
     notify_at_ms: u64,
-    /// As the leader: the removed servers that seem to run beside their heirs, each since this time.
+    /// On the leader: the removed servers whose replacement at the same address also appears to be alive, and the time when that was first seen.
     beside_heir: BTreeMap<NodeId, u64>,
-    /// As a displaced server: the next time to ask whether it was removed.
+    /// On a server at an unconfirmed address: the next time to ask the members whether it was removed.
     ask_at_ms: u64,
-    /// A member has answered that this displaced server was removed.
+    /// A member has responded that this server, which is at an unconfirmed address, was removed.
     is_reported_removed: bool,
-    /// The former addresses of the removed servers that have asked. Each is a seed once.
+    /// The former addresses of removed servers that have asked whether they were removed. Each address is used once as a gossip seed, so that the leader can find and notify the server.
     former_addrs: BTreeMap<NodeId, String>,
 }
 
-/// The progress of this server's own departure. It never goes back.
+/// Whether this server is running, stopping or removed. The state only advances, in the order of the variants.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 enum Departure {
     #[default]
     Running,
-    /// It stops, and stays a member.
+    /// The server is shutting down, and remains a member.
     Stopping,
-    /// It stops, because it was removed.
+    /// The server is shutting down because it was removed.
     Removed,
 }
 
 /// The way in which a server was removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Removal {
-    /// It has left, an operator has removed it, or a member at another address has its name.
+    /// The server has left, an operator has removed it, or a member at another address has taken its name.
     Deliberate,
-    /// By `MemberRemove`.
+    /// A client has called `MemberRemove`.
     Expelled,
-    /// For its silence alone.
+    /// The dead-member timeout has removed the server, and no member has taken its name.
     TimedOut,
-    /// In any way, but a later server has had its name and its address, does not run, and was not removed on purpose.
+    /// A later server took this server's name and address, is not running now, and was not removed on purpose. The cluster thus still expects a server at that address. The cause of the removal does not matter.
     Replaced,
 }
 
@@ -113,12 +99,12 @@ impl Removal {
 }
 
 impl Departures {
-    /// Returns whether this server stops, or was removed.
+    /// Returns whether this server is shutting down, or was removed.
     pub(crate) fn is_stopping(&self) -> bool {
         self.own >= Departure::Stopping
     }
 
-    /// Returns whether this server knows that it was removed.
+    /// Returns whether this server has learned of its removal.
     pub(crate) fn has_left(&self) -> bool {
         self.own == Departure::Removed
     }
@@ -132,19 +118,19 @@ impl Departures {
         &self.leaving
     }
 
-    /// Drops the requests that were not repeated in time.
+    /// Drops the removal requests that were not repeated in time.
     pub(super) fn expire(&mut self, now_ms: u64) {
         self.leaving.retain(|_, request| now_ms < request.expires_ms);
     }
 
-    /// Refuses new requests and transfers leadership.
+    /// Begins a graceful shutdown: withdraws any request to remove this server, marks it as stopping so that new requests are rejected, and transfers leadership.
     pub(crate) fn stop<R>(&mut self, cx: &mut Scope<'_, R>) {
         self.stay(cx.id(), cx);
         self.own = self.own.max(Departure::Stopping);
         self.hand_over(cx);
     }
 
-    /// Continues the stop, the removal or the rejoin of this server.
+    /// Continues this server's shutdown, removal or rejoin, whichever is in progress.
     pub(super) fn advance<R>(&mut self, cx: &mut Scope<'_, R>) {
         if cx.applied.has_removed(cx.id()) {
             self.removed(Removal::of(cx.id(), cx), cx);
@@ -162,8 +148,9 @@ impl Departures {
         }
     }
 
-    /// Returns the quarantines that this server is to delete after a rejoin. A forced successor may lack their writes,
-    /// so there are none in any other cluster than the one that has removed it.
+    /// Returns the quarantine directories that this server should delete once it has rejoined.
+    ///
+    /// Returns `None` unless the server is back in the cluster that removed it. A cluster created by a forced recovery may lack writes that the quarantined files contain.
     fn outdated_quarantines<R>(&self, cx: &Scope<'_, R>) -> Option<Vec<String>> {
         let rejoin = cx.config.start.rejoins.as_ref()?;
         (cx.cluster == Some(rejoin.cluster) && !self.has_rejoined)
@@ -183,7 +170,7 @@ impl Departures {
         cx.raft.transfer_leadership(to, Fitness::Poor, cx.now_ms)
     }
 
-    /// Tells Raft what the voters have said about themselves.
+    /// Passes each voter's health, leader priority and election timeout to Raft, which uses them to choose transfer targets and to break ties in elections.
     pub(super) fn rank_voters<R>(&self, cx: &mut Scope<'_, R>) {
         let voters = &cx.raft.configuration().voters;
         let profile_of = |id| cx.peers.profile_or_own(id);
@@ -200,7 +187,7 @@ impl Departures {
         cx.raft.set_ranks(ranks);
     }
 
-    /// Asks the leader, which may be this server, for a transfer. Returns that leader.
+    /// Asks the leader, which may be this server, to transfer leadership. Returns the current leader.
     pub(crate) fn request_transfer<R>(
         &self,
         to: Option<NodeId>,
@@ -219,10 +206,10 @@ impl Departures {
         Ok(leader)
     }
 
-    /// Transfers leadership, if this server leads.
+    /// Transfers leadership to the best successor, if this server is the leader.
     pub(super) fn hand_over<R>(&self, cx: &mut Scope<'_, R>) {
         if cx.is_leader() {
-            // Refused during another transfer, or without a valid target. The caller tries again.
+            // This fails during another transfer, or without a valid target. The caller retries later.
             let _ = self.transfer(None, cx);
         }
     }
@@ -230,7 +217,7 @@ impl Departures {
 
 /// Removals.
 impl Departures {
-    /// Asks for the removal of this server. Returns whether that is done.
+    /// Requests the removal of this server. Returns true once it is removed; until then, the caller must repeat the call.
     pub(crate) fn leave<R>(
         &mut self,
         is_forced: bool,
@@ -242,21 +229,21 @@ impl Departures {
             Departure::Running => self.check_removal(cx.id(), is_forced, cx)?,
         }
 
-        // The leader removes this server, and no other peer transfers leadership to it.
+        // Announce the request to all peers: the leader removes this server, and the others no longer choose it for a leadership transfer.
         self.request(cx.id(), is_forced, cx);
         send_to_peers(&PeerMessage::Leave { is_forced }, cx);
         self.hand_over(cx);
         Ok(false)
     }
 
-    /// Withdraws the request to remove `id`. A removal that has begun goes on.
+    /// Withdraws the request to remove `id`. A removal that was already proposed still completes.
     pub(crate) fn stay<R>(&mut self, id: NodeId, cx: &mut Scope<'_, R>) {
         if self.leaving.remove(&id).is_some() && id == cx.id() {
             send_to_peers(&PeerMessage::Stay, cx);
         }
     }
 
-    /// Asks for the removal of a dead member. Returns whether that is done.
+    /// Requests the removal of a dead member. Returns true once the removal is committed; until then, the caller must repeat the call.
     pub(crate) fn remove<R>(
         &mut self,
         id: NodeId,
@@ -291,13 +278,13 @@ impl Departures {
         refusal.and_then(|refusal| refusal.to_leave_error()).map_or(Ok(()), Err)
     }
 
-    /// Notes or renews the request to remove `id`.
+    /// Records or renews the request to remove `id`.
     fn request<R>(&mut self, id: NodeId, is_forced: bool, cx: &Scope<'_, R>) {
         let expires_ms = cx.now_ms + LEAVE_REQUEST_MS + cx.raft.timing().round_trip_ms();
         self.leaving.insert(id, LeaveRequest { is_forced, expires_ms });
     }
 
-    /// Handles a member's request to be removed. The reply follows once the removal is committed.
+    /// Handles a member's request to be removed. The leader responds with a removal notice once the removal is committed.
     pub(super) fn leave_received<R>(
         &mut self,
         from: NodeId,
@@ -312,8 +299,7 @@ impl Departures {
         }
     }
 
-    /// Notifies living servers that they were removed, if this server leads. No other server
-    /// contacts one that crashed before it learned of its removal.
+    /// On the leader, periodically notifies removed servers that are still running. Without this, a server that crashed before it learned of its removal would never find out, because no member contacts it.
     pub(super) fn notify_removed<R>(&mut self, cx: &mut Scope<'_, R>) {
         if !cx.is_leader() {
             return self.beside_heir.clear();
@@ -328,7 +314,7 @@ impl Departures {
             .filter(|id| cx.applied.has_removed(*id) || is_replaced(*id, cx));
         let earlier = std::mem::take(&mut self.beside_heir);
         for id in Vec::from_iter(removed) {
-            // After a quick restart, the heir seems alive for a moment. Only a later answer shows that it runs.
+            // After a quick restart at the same address, the replacement still appears alive for a short time. Delay the notice until a later response proves that the replacement really runs.
             let seems_alive = |heir: &NodeId| is_alive(*heir, cx.gossip, cx.raft, cx.now_ms);
             if let Some(heir) = heir_in_place(id, cx).filter(seems_alive) {
                 let since_ms = earlier.get(&id).copied().unwrap_or(cx.now_ms);
@@ -342,9 +328,9 @@ impl Departures {
         }
     }
 
-    /// Handles a notice that this server was removed. It counts only from the leader that this
-    /// server follows or, if there is none, from a server with a link: a member by the local log, or
-    /// one that joined later.
+    /// Handles a notice that this server was removed.
+    ///
+    /// The notice is trusted only if it comes from the current leader. If no leader is known, it is trusted from any peer that this server keeps a link to: a member of the local configuration, or a server that joined later.
     pub(super) fn removal_received<R>(
         &mut self,
         from: NodeId,
@@ -360,8 +346,7 @@ impl Departures {
         }
     }
 
-    /// Stops this server after its removal. The removal is reported unless this process asked for
-    /// it; a crash forgets the request.
+    /// Stops this server after its removal, and decides whether it exits or rejoins. The removal is logged unless this process requested it; a request from before a crash is not remembered.
     fn removed<R>(&mut self, removal: Removal, cx: &mut Scope<'_, R>) {
         if self.has_left() {
             return;
@@ -398,9 +383,9 @@ impl Departures {
     }
 }
 
-/// Displaced servers that were removed.
+/// Removals of servers that have moved to an unconfirmed address.
 impl Departures {
-    /// Asks the members in the log of this displaced server whether they have removed it, if that is due.
+    /// Periodically asks the members in the local configuration whether they have removed this server. It is at an unconfirmed address, where the leader's removal notice may not reach it.
     pub(super) fn ask_if_removed<R>(&mut self, own: ServerInfo, cx: &mut Scope<'_, R>) {
         if self.is_stopping() || cx.now_ms < self.ask_at_ms {
             return;
@@ -415,8 +400,7 @@ impl Departures {
         }
     }
 
-    /// Returns whether a request is from a displaced server that this cluster has removed. If so, gossip will
-    /// try its former address.
+    /// Returns whether a request comes from a moved server that this cluster has removed. If so, records its former address, so that gossip tries to reach it there.
     pub(super) fn recall_removed<R>(&mut self, request: &StateRequest, cx: &Scope<'_, R>) -> bool {
         let StateRequest { from, former_addr: Some(addr), .. } = request else { return false };
         let is_removed = from.cluster() == cx.cluster && cx.applied.has_removed(from.id);
@@ -426,12 +410,12 @@ impl Departures {
         is_removed
     }
 
-    /// Returns the addresses that were recalled since the last call.
+    /// Takes the former addresses of removed servers that were recorded since the last call.
     pub(super) fn take_former_addrs(&mut self) -> impl Iterator<Item = String> + use<> {
         std::mem::take(&mut self.former_addrs).into_values()
     }
 
-    /// Logs the first reply which says that this displaced server was removed.
+    /// Logs that a member has reported this server as removed. Only the first report is logged.
     pub(super) fn report_removal<R>(&mut self, cx: &mut Scope<'_, R>) {
         if !std::mem::replace(&mut self.is_reported_removed, true) {
             cx.output.event(Event::Caveat(Caveat::Removed));
@@ -439,7 +423,7 @@ impl Departures {
     }
 }
 
-/// Returns whether a peer is alive as far as gossip knows, or has lately stored entries of this leader.
+/// Returns whether gossip reports a peer as alive, or whether this server leads and the peer has stored its entries and responded recently.
 pub(crate) fn is_alive(id: NodeId, gossip: &Gossip, raft: &Raft, now_ms: u64) -> bool {
     gossip.member(id).is_some_and(|member| member.state == State::Alive)
         || raft.status().progress.get(&id).is_some_and(|peer| follows(peer, raft.timing(), now_ms))
@@ -451,7 +435,7 @@ fn is_gone(id: NodeId, raft: &Raft) -> bool {
     !status.has_pending_change && !status.configuration.contains(id)
 }
 
-/// Returns whether another member has the name of a server.
+/// Returns whether another member has the same name as the server `id`.
 fn has_namesake<R>(id: NodeId, cx: &Scope<'_, R>) -> bool {
     let mut members = cx.raft.configuration().members.iter();
     let server = cx.gossip.member(id);
@@ -460,8 +444,9 @@ fn has_namesake<R>(id: NodeId, cx: &Scope<'_, R>) -> bool {
     })
 }
 
-/// Returns the last server with the name of a removed one, if it has had its address too, and is still a member or was
-/// removed for its silence. The log keeps no name of a removed member, so that is known only until gossip forgets it.
+/// Returns the latest server that took the name of the removed server `id`, provided that it also took its address, and is either still a member or was removed by the dead-member timeout.
+///
+/// The configuration does not keep the names of removed members, so the result is known only while gossip remembers them.
 fn heir_in_place<R>(id: NodeId, cx: &Scope<'_, R>) -> Option<NodeId> {
     let server = cx.gossip.member(id)?;
     let configuration = cx.raft.configuration();
@@ -478,13 +463,13 @@ fn heir_in_place<R>(id: NodeId, cx: &Scope<'_, R>) -> Option<NodeId> {
         .then_some(heir.id)
 }
 
-/// Returns whether a member is this server, or has lately answered it as its leader.
+/// Returns whether the member `id` is this server, or is a follower of this server that has responded recently.
 fn answers<R>(id: NodeId, cx: &Scope<'_, R>) -> bool {
     let has_answered = |peer| follows(peer, cx.raft.timing(), cx.now_ms);
     id == cx.id() || cx.raft.status().progress.get(&id).is_some_and(has_answered)
 }
 
-/// Returns whether a server has started again by itself, and another has taken its name meanwhile.
+/// Returns whether the server `id` is rejoining after a removal by timeout, but another member has taken its name meanwhile.
 fn is_replaced<R>(id: NodeId, cx: &Scope<'_, R>) -> bool {
     cx.peers.profile_of(id).is_some_and(|profile| profile.is_rejoining)
         && !cx.raft.configuration().contains(id)

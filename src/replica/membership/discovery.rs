@@ -1,4 +1,4 @@
-//! Keeps what a server knows of its seeds: their addresses, and the servers that have answered there.
+//! Tracks the seeds of a server: their resolved addresses, and the servers that have responded at those addresses.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use crate::gossip::{Gossip, State};
 use crate::replica::seeds::Seeds;
 use crate::types::{ClusterId, NodeId, ServerInfo, StateReply};
 
-/// The seeds of a server.
+/// The seeds of a server, and their latest responses.
 #[derive(Debug)]
 pub(super) struct Discovery {
     local: NodeId,
@@ -15,9 +15,9 @@ pub(super) struct Discovery {
     local_addr: String,
     /// The last result of resolving the seeds.
     pub(super) seeds: Seeds,
-    /// The last server that has answered at the address of each seed. Its silence does not change that.
+    /// The last server that responded at each seed address. An entry stays when that server stops responding.
     reported: BTreeMap<String, Report>,
-    /// The present answers of the seeds, and of other founders.
+    /// The current responses of the seeds, and of other servers that take part in a bootstrap.
     pub(super) poll: Poll,
 }
 
@@ -25,7 +25,7 @@ pub(super) struct Discovery {
 struct Report {
     node: NodeId,
     cluster: Option<ClusterId>,
-    /// The server has nothing of that cluster but its id.
+    /// The server has stored the cluster's id, but no log entry, snapshot or vote.
     is_blank: bool,
 }
 
@@ -48,7 +48,7 @@ impl Discovery {
         self.record(addr, Report { node, cluster, is_blank });
     }
 
-    /// Records the answer of the server at `addr`, or `None` if an exchange with it has failed.
+    /// Records the response of the server at `addr`. `None` means that the exchange failed.
     pub(super) fn answered(&mut self, addr: &str, answer: Option<StateReply>, now_ms: u64) {
         let Some(answer) = answer else { return self.poll.failed(addr) };
         let is_blank = answer.from.as_member().is_some_and(|member| member.is_blank);
@@ -59,13 +59,13 @@ impl Discovery {
         self.poll.answered(addr, answer, now_ms);
     }
 
-    /// Counts the server at `addr` as silent, and forgets its earlier answers.
+    /// Treats the server at `addr` as unreachable, and forgets which cluster it has reported.
     pub(super) fn ignore(&mut self, addr: &str) {
         self.reported.remove(addr);
         self.poll.failed(addr);
     }
 
-    /// Returns whether another server answers with the address that `node` has advertised.
+    /// Returns whether a server other than `node` now responds with the peer address `addr`, which `node` used to advertise.
     pub(super) fn has_heir(&self, node: NodeId, addr: &str) -> bool {
         self.poll.servers().any(|server| server.peer_addr == addr && server.id != node)
     }
@@ -76,7 +76,7 @@ impl Discovery {
         }
     }
 
-    /// Returns the server that is known to have been at the address of a seed.
+    /// Returns the id of the server that was last seen at the seed address `addr`.
     fn node_at(&self, addr: &str) -> Option<NodeId> {
         let reported = || self.reported.get(addr).map(|report| report.node);
         if addr == self.local_addr { Some(self.local) } else { reported() }
@@ -87,7 +87,7 @@ impl Discovery {
         self.seeds.addrs().into_iter().filter(|addr| !self.is_local(addr))
     }
 
-    /// Returns the servers that answer now at those addresses.
+    /// Returns the seeds, other than this server, that currently respond.
     pub(super) fn seed_servers(&self) -> impl Iterator<Item = &ServerInfo> {
         self.others().filter_map(|addr| Some(&self.poll.at(addr)?.from))
     }
@@ -96,43 +96,43 @@ impl Discovery {
         self.node_at(addr) == Some(self.local)
     }
 
-    /// Returns whether there is a seed other than this server, or may be one.
+    /// Returns whether there is a seed other than this server. A seed that has not resolved counts as one.
     pub(super) fn has_seeds(&self) -> bool {
         self.others().next().is_some() || !self.seeds.unresolved.is_empty()
     }
 
-    /// Returns whether an exchange with each resolved seed has ended.
+    /// Returns whether each resolved seed has been tried at least once, successfully or not.
     pub(super) fn has_tried_all(&self) -> bool {
         self.others().all(|addr| self.poll.has_tried(addr))
     }
 
-    /// Returns whether every seed answers now, and passes `test`.
+    /// Returns whether every seed other than this server currently responds, and satisfies `test`.
     pub(super) fn all_answer(&self, test: impl Fn(&ServerInfo) -> bool) -> bool {
         self.seeds.are_all(|addr| {
             self.is_local(addr) || self.poll.at(addr).is_some_and(|answer| test(&answer.from))
         })
     }
 
-    /// Returns the addresses of the seeds that do not answer now, and the names that do not resolve.
+    /// Returns the addresses of the seeds that do not currently respond, and the host names that do not resolve.
     pub(super) fn silent(&self) -> Vec<String> {
         self.seeds.failing(|addr| self.is_local(addr) || self.poll.at(addr).is_some())
     }
 
-    /// Returns whether the server that last answered at the address of a seed is alive.
+    /// Returns whether the server that was last seen at the seed address `addr` is alive according to gossip.
     pub(super) fn is_alive(&self, addr: &str, gossip: &Gossip) -> bool {
         let server = self.node_at(addr).and_then(|id| gossip.member(id));
         server.is_some_and(|server| server.state == State::Alive)
     }
 
-    /// Returns whether a seed is no living member of any cluster. It may start empty at any moment.
+    /// Returns whether some seed is not a live member of any cluster. An empty server may start at that address at any time, so the caller polls the seeds more often.
     pub(super) fn misses_seed(&self, gossip: &Gossip) -> bool {
-        // An answer may be 20 s old, so it counts only for a server that gossip does not watch.
+        // A polled response may be 20 s old, so use it only for a server that gossip does not track.
         let is_foreign = |it: &ServerInfo| it.cluster().is_some() && gossip.member(it.id).is_none();
         let has_cluster = |addr: &str| self.poll.at(addr).is_some_and(|it| is_foreign(&it.from));
         !self.seeds.are_all(|addr| self.is_alive(addr, gossip) || has_cluster(addr))
     }
 
-    /// Returns the cluster that each seed has reported, and whether that seed has only its id.
+    /// Returns the cluster that each seed has reported, with a flag that is true if the seed has none of that cluster's data.
     pub(super) fn clusters(&self) -> impl Iterator<Item = (ClusterId, bool)> {
         self.reported.values().filter_map(|report| Some((report.cluster?, report.is_blank)))
     }

@@ -1,14 +1,12 @@
-//! Decides which sets of servers may found a cluster.
+//! Decides which sets of servers are a quorum for the Paxos round that bootstraps a cluster.
 //!
-//! | electorate | a quorum is | a new cluster is proposed once |
+//! | rule | a quorum is | a new cluster is proposed once |
 //! |---|---|---|
-//! | `Listed` | a majority of the list | all answer, or a quorum after a wait |
-//! | `Expected` | a majority of the number, and of the resolved seeds | that many servers and all seeds answer; with a restored copy, as for a list |
-//! | `Answering` | all restored copies that answer | all seeds answer, or after a wait |
+//! | `Listed` | a majority of the initial member list | all listed servers respond, or a quorum does after a wait |
+//! | `Expected` | a majority of the expected number of servers, and of the resolved seeds | that many servers and all seeds respond; after a restore, as for a list |
+//! | `Answering` | all restored servers that respond | all seeds respond, or after a wait |
 //!
-//! Any two quorums of the first two kinds share a server, as long as the founders have the same list or the
-//! same seeds. A number alone would not ensure that, because more servers than expected may run. The last
-//! kind is safe only while the copies reach each other.
+//! Under the first two rules, any two quorums intersect, as long as all servers have the same list or the same seeds. An expected number alone would not ensure that, because more servers than expected may be running. The last rule is safe only while the restored servers can reach each other.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,28 +17,28 @@ use crate::types::{Acceptor, FirstEntry, NodeId, ServerInfo};
 /// Servers by id.
 pub(super) type Servers<'a> = BTreeMap<NodeId, &'a ServerInfo>;
 
-/// The servers whose consent a candidate needs.
+/// The rule for which servers must agree before a cluster is bootstrapped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Electorate {
-    /// The members of a list of this length: this server and its seeds.
+    /// A majority of an initial member list of this length. The list consists of this server and its seeds.
     Listed(usize),
-    /// This many servers. With 0, this server and its seeds, resolved or not.
+    /// A majority of this many expected servers, and of the seeds. With 0, a majority of this server and its seeds, including those that do not resolve.
     Expected(usize),
-    /// The restored copies that answer a forced one.
+    /// All restored servers that respond. A restored server with `force-new-cluster` uses this rule.
     Answering,
 }
 
-/// An electorate, and what one server knows of it.
+/// Evaluates a bootstrap quorum rule against the seeds and responses that this server has seen.
 pub(super) struct Census<'a> {
     pub(super) electorate: Electorate,
     pub(super) own: &'a ServerInfo,
-    /// Another server has this one as a seed.
+    /// Another server lists this server among its seeds.
     pub(super) is_seed: bool,
     pub(super) discovery: &'a Discovery,
 }
 
 impl Census<'_> {
-    /// Returns the least number of servers in a quorum.
+    /// Returns the minimum number of servers in a quorum.
     fn needed(&self) -> usize {
         match self.electorate {
             Electorate::Listed(count) => count / 2 + 1,
@@ -65,7 +63,7 @@ impl Census<'_> {
         }
     }
 
-    /// Returns whether no server of the electorate is missing from `servers`.
+    /// Returns whether `servers` contains every server that is expected to take part, not just a quorum.
     pub(super) fn is_complete(&self, servers: &Servers<'_>) -> bool {
         match self.electorate {
             Electorate::Listed(count) => servers.len() >= count,
@@ -79,7 +77,7 @@ impl Census<'_> {
         }
     }
 
-    /// Returns the reason why the servers that are `present` are too few for a ballot.
+    /// Returns why the `present` servers are not enough to start a Paxos ballot, or `None` if they are.
     pub(super) fn shortfall(&self, present: &Servers<'_>) -> Option<Waiting> {
         if let Some(entry) = self.pending(present) {
             if self.carries(entry, present) {
@@ -95,7 +93,7 @@ impl Census<'_> {
             (None, Electorate::Expected(needed)) if found < needed => {
                 Some(Waiting::TooFew { found, needed })
             }
-            // An absent seed may belong to a cluster.
+            // Wait for all seeds, because one that does not respond may already belong to a cluster.
             (None, Electorate::Expected(_)) => {
                 (!self.is_complete(present)).then_some(Waiting::SilentSeeds)
             }
@@ -110,7 +108,9 @@ impl Census<'_> {
         }
     }
 
-    /// Returns the entry of the latest ballot among `servers`, unless no cluster can run with it.
+    /// Returns the first entry that was accepted in the highest ballot among `servers`, which Paxos requires a proposer to adopt.
+    ///
+    /// Returns `None` if there is none, or if its cluster could never run: too many of its voters have lost their disks, or none of the remaining voters has the restored state that the entry names.
     pub(super) fn pending<'a>(&self, servers: &Servers<'a>) -> Option<&'a FirstEntry> {
         let competes = |server: &&ServerInfo| {
             server.entry().is_some_and(|entry| entry.origin == self.own.origin())
@@ -134,13 +134,16 @@ impl Census<'_> {
                 .get(id)
                 .is_none_or(|server| server.copy_state() == entry.state || server.is_hashing())
         };
+
         let remaining = Vec::from_iter(voters.keys().filter(|id| !has_lost_disk(id)));
         let can_run =
             remaining.len() > voters.len() / 2 && remaining.into_iter().any(may_have_state);
         can_run.then_some(entry)
     }
 
-    /// Returns whether `servers` are enough to choose `entry`.
+    /// Returns whether the votes of `servers` are enough to choose `entry` as the cluster's first entry.
+    ///
+    /// A server with a voter's name but another id has lost its disk, and with it its Paxos promises. It counts only if all expected servers are present.
     pub(super) fn carries(&self, entry: &FirstEntry, servers: &Servers<'_>) -> bool {
         let voters = entry.configuration().members;
         let mut remembering = servers.clone();
@@ -150,27 +153,29 @@ impl Census<'_> {
         has_voters(entry, servers) && (self.is_quorum(&remembering) || self.is_complete(servers))
     }
 
-    /// Returns the id of each server among the resolved seeds, or `None` for one that does not answer.
+    /// Returns one element for each seed that counts towards the quorum: its node id, or `None` if it does not respond.
     fn seeds(&self) -> Vec<Option<NodeId>> {
         let node_at = |addr: &String| match self.discovery.is_local(addr) {
             true => Some(self.own.id),
             false => self.discovery.poll.at(addr).map(|answer| answer.from.id),
         };
+
         let mut addrs = BTreeSet::new();
         for of_name in &self.discovery.seeds.resolved {
-            // A name may have each server in both families.
+            // A host name may resolve to both an IPv4 and an IPv6 address of each server. Use only one family, so that no server is counted twice.
             let (v6, v4): (Vec<_>, Vec<_>) = of_name.iter().partition(|addr| addr.starts_with('['));
             let rank = |family: &Vec<&String>| {
                 (family.iter().filter_map(|addr| node_at(addr)).count(), family.len())
             };
             addrs.extend(if rank(&v6) > rank(&v4) { v6 } else { v4 });
         }
-        // A silent non-voter still counts, which only enlarges the quorum.
+
+        // Exclude the seeds that respond as non-voters. An unreachable non-voter still counts, which is safe because it only enlarges the quorum.
         addrs.retain(|addr| {
             !self.discovery.poll.at(addr).is_some_and(|seed| seed.from.is_non_voter())
         });
 
-        // The driver omits this server's own name. Without it, a quorum is larger than it must be.
+        // The driver omits this server from the resolved seeds. Add it back where it counts, or the quorum would be larger than necessary.
         let has_no_number = self.electorate == Electorate::Expected(0);
         let own = (self.is_seed || has_no_number).then_some(self.own.id);
         let known: BTreeSet<_> = addrs.iter().filter_map(|addr| node_at(addr)).chain(own).collect();
@@ -180,12 +185,12 @@ impl Census<'_> {
     }
 }
 
-/// Returns the state of an elector in the ballots.
+/// Returns the Paxos acceptor state of a server that takes part in the bootstrap.
 pub(super) fn ballots_of(elector: &ServerInfo) -> &Acceptor {
     elector.acceptor().expect("an elector takes part in ballots")
 }
 
-/// Returns whether `servers` have a majority of the entry's voters, and one with the state that it names.
+/// Returns whether `servers` contains a majority of the entry's voters, including one that has the restored state that the entry names.
 fn has_voters(entry: &FirstEntry, servers: &Servers<'_>) -> bool {
     let voters = entry.configuration().voters;
     let present = Vec::from_iter(voters.iter().filter_map(|id| servers.get(id)));
@@ -193,7 +198,7 @@ fn has_voters(entry: &FirstEntry, servers: &Servers<'_>) -> bool {
         && present.iter().any(|voter| voter.copy_state() == entry.state)
 }
 
-/// Names the voters of an entry that are not `present`.
+/// Returns the wait reason that names the voters of `entry` that are not `present`.
 pub(super) fn absent_founders(entry: &FirstEntry, present: &Servers<'_>) -> Waiting {
     let voters = entry.configuration().members.into_iter();
     let absent = voters.filter(|(id, _)| !present.contains_key(id));

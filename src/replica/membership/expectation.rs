@@ -1,27 +1,24 @@
-//! Keeps servers that no administrator has named out of a cluster with access control.
+//! Decides which servers the leader expects, and so may admit, while access control is on.
 //!
-//! A member gets all keys, and joining needs no login. So while access control is on, and the peer port asks for no
-//! certificate, the leader admits only these servers:
+//! A member receives all keys, and joining needs no login. So while access control is on and the peer port requires no certificate, the leader admits only these servers:
 //!
-//! | the server | as when |
+//! | the server | typical case |
 //! |---|---|
 //! | is at the address of a member | it has lost its disk |
 //! | is at the address of a reservation | `MemberAdd` has named it |
 //! | is at the address of one of the leader's seeds | the members start one by one, or after a recovery |
 //! | has the name of a member or a reservation | it replaces a machine |
-//! | was removed for its silence, and returns by itself | an outage has lasted long |
+//! | rejoins automatically after the dead-member timeout removed it | a long outage |
 //!
-//! A server states its own name and address, so this stops accidents and casual copies. Only TLS stops a forged peer.
-//! The founders of a restored cluster get all keys too, so `founding` has a similar rule.
+//! A server reports its own name and address, so this check only stops accidents and casual copies. Only TLS stops a forged peer. The initial members of a restored cluster receive all keys too, so the [bootstrap](super::founding) has a similar rule.
 //!
-//! The leader lists the servers that it refuses in its profile. They have a link to the leader, although their seeds
-//! may all be followers.
+//! The leader lists the servers that it rejects in its peer info, so that they can report why they wait. They receive it because they have a link to the leader, even if all their seeds are followers.
 
 use super::view::{Gate, View};
 use crate::types::{Member, NodeId};
 
 impl View<'_> {
-    /// Returns the addresses whose lookup may show that an unexpected server is expected in another spelling.
+    /// Returns the addresses to resolve before rejecting an unexpected server. DNS may show that its address is another spelling of an expected one.
     pub(super) fn addrs_to_expect(&self, id: NodeId, server: &Member) -> Vec<String> {
         if self.gate != Gate::Closed || self.expects(id, server) {
             return Vec::new();
@@ -30,7 +27,7 @@ impl View<'_> {
         self.configuration.addrs().chain(own).collect()
     }
 
-    /// Returns whether a row of the table applies to a server.
+    /// Returns whether the leader expects a server: it has the address of a member, a reservation or a seed, has the name of a member or a reservation, or is rejoining after a removal by timeout.
     pub(super) fn expects(&self, id: NodeId, Member { name, peer_addr, .. }: &Member) -> bool {
         let mut reservations = self.configuration.roster.reservations();
         self.lists(peer_addr)

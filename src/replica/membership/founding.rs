@@ -1,8 +1,7 @@
-//! Lets servers agree on the id and the first entry of a new cluster: single-decree Paxos (Lamport, "Paxos
-//! Made Simple") over push-pulls.
+//! Lets servers agree on the id and the first log entry of a new cluster, by single-decree Paxos (Lamport, "Paxos Made Simple"). The messages are push-pulls: request-response exchanges that need no common cluster.
 //!
 //! ```text
-//!   candidate: the first in rank with enough servers      each other server
+//!   proposer: the highest-ranked candidate                each other server
 //!   stores a promise for its new ballot
 //!   request(promised) ──────────────────────────────────> stores that promise, unless it has a later one
 //!             <────────────────────────────────────────── reply(promised, accepted)
@@ -11,29 +10,18 @@
 //!             <─────────────────────────────────────────> each server that sees a quorum with it enters the cluster
 //! ```
 //!
-//! Every message is the durable state of its sender. So a lost one needs no handling, and a candidate that
-//! restarts continues its ballot. If it stays away, the next one completes its entry or replaces it. No server
-//! has a cluster before that is chosen. Clocks only decide who tries, and when.
+//! Every message carries the durable Paxos state of its sender. So a lost message needs no handling, and a proposer that restarts continues its ballot. If it stays down, the next candidate completes its entry or replaces it. No server has a cluster before an entry is chosen. Clocks only decide which server proposes, and when.
 //!
-//! Restored copies take part in the same way, together with empty servers. Their entry names the state of the
-//! candidate's copy. It is chosen only once a voter with that state has accepted it, so the data reaches the
-//! cluster. Entries of different origins do not compete: a restore replaces any other cluster.
+//! Restored servers take part in the same way, together with empty servers. Their entry names the state of the proposer's restored store. The entry is chosen only once a voter with that state has accepted it, so the data is sure to reach the cluster. Entries from different backups do not compete: a restore replaces any other cluster.
 //!
-//! Restored founders vote from the first entry. One with another state, or none, gets the snapshot from
-//! the leader before it acknowledges anything.
-//! A majority waits for the other expected servers for 5 s, plus 1 s for each 20 MB of data. A later server joins.
+//! The initial members of a restored cluster vote from the first entry on. A member with a different state, or none, receives the snapshot from the leader before it acknowledges anything. A majority waits for the other expected servers for 5 s, plus 1 s for each 20 MB of data. A server that starts later joins as usual.
 //!
-//! The copy of a frozen etcd counts only copies of its origin. A majority of those proves that etcd has
-//! committed no thaw since. Other servers neither help nor block it, and take their reserved seats later.
+//! In a migration, a server with the data of a frozen etcd counts only servers with the same data. A majority of those proves that etcd has committed no thaw since. Other servers neither help nor block the bootstrap, and take their reserved member entries later.
 //!
-//! A founder gets all keys. So if a copy has access control and the peer port needs no certificate, an empty server
-//! counts only at the address of one of its seeds. Any other must pass the leader's [check](super::expectation) later.
+//! An initial member receives all keys. So if the restored data has access control and the peer port requires no certificate, an empty server counts only if it is a seed of the restored server. Any other server must pass the leader's [check](super::expectation) later.
 //!
 //! # Lost disks
-//! A server that lost its disk has a new id, and has forgotten its promises. It does not count for an entry that
-//! names its predecessor, unless the whole electorate is present. An entry that has lost too many voters for a
-//! majority is dropped. If the disks of founders that have entered the cluster are lost, and the other members
-//! cannot be reached, nothing prevents a second cluster.
+//! A server that lost its disk has a new id, and has lost its Paxos promises. It does not count towards an entry that names its old id, unless all expected servers are present. An entry that has lost too many voters for a majority is dropped. If the initial members that have entered the cluster lose their disks, and the other members cannot be reached, nothing prevents a second cluster.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -50,75 +38,75 @@ use crate::types::{
     SearchState, Seat, ServerInfo, ServerState, StateReply, StateRequest,
 };
 
-/// The time for which a candidate waits for absent servers, unless they have much to load.
+/// How long a proposer waits for absent servers. After a restore, the time to load the backup is added.
 pub(super) const WAIT_MS: u64 = 5_000;
-/// The time after which a server whose write is not durable stops taking part.
+/// A server stops taking part in the bootstrap if a write of its Paxos state has not completed within this time.
 const STALLED_MS: u64 = 30_000;
-/// A candidate pauses at most this long after its first ballot. Each further one doubles that.
+/// The maximum random backoff after a proposer's first ballot. The maximum doubles with each later ballot.
 const BACKOFF_MS: u64 = 100;
 const MAX_DOUBLINGS: u32 = 7;
-/// The most servers that are asked because they have asked this one.
+/// The maximum number of servers that this server polls beyond its own seeds, such as those that have contacted it.
 const MAX_LEARNED: usize = 2 * MAX_MEMBERS;
 
-/// The settings of a founder.
+/// The fixed inputs with which a server takes part in a bootstrap.
 #[derive(Clone, Debug)]
 pub(super) struct Founder {
     /// The id, name and addresses of this server.
     pub(super) own: ServerInfo,
+    /// The description of this server's restored data, or `None` if it is empty.
     pub(super) copy: Option<RestoredCopy>,
     pub(super) bootstrap: Bootstrap,
-    /// The reason why it founds no empty cluster, if its data directory gives one.
+    /// The reason why this server's data directory forbids bootstrapping an empty cluster, if it does.
     pub(super) bootstrap_ban: Option<Waiting>,
-    /// It founds no cluster, and helps no other server to.
+    /// This server is a non-voter, so it neither bootstraps a cluster nor helps another server to.
     pub(super) is_non_voter: bool,
-    /// Its copy has access control, so the only empty servers that may get it are its seeds.
+    /// The restored data has access control, so an empty server may become an initial member only if it is a seed of this server.
     pub(super) guards_copy: bool,
-    /// The electorate of a restored copy.
+    /// The quorum rule to use if this server is restored.
     pub(super) restores: Option<Electorate>,
-    /// The other listed members. Those that are no founders keep these reservations.
+    /// The other servers of the initial member list. Those that miss the bootstrap keep these entries as reservations.
     pub(super) seats: Vec<Seat>,
-    /// The cluster id of its first proposal.
+    /// The cluster id that this server uses in its first proposal.
     pub(super) cluster: ClusterId,
-    /// The time for which it waits for absent servers.
+    /// How long this server waits for absent servers before it proceeds with a quorum.
     pub(super) wait_ms: u64,
     pub(super) seed: u64,
 }
 
 impl Founder {
-    /// Returns whether it is empty, and may found a cluster without a ballot.
+    /// Returns whether this server is empty, and may bootstrap a cluster alone, without a Paxos round.
     fn bootstraps_alone(&self) -> bool {
         self.bootstrap == Bootstrap::Alone && self.copy.is_none() && self.bootstrap_ban.is_none()
     }
 }
 
-/// The next step of a founder.
+/// The next action of a server that takes part in a bootstrap.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    /// Store this state, then call [`Founding::stored`].
+    /// Persist this acceptor state, then call [`Founding::stored`].
     Store(Acceptor),
-    /// This entry is chosen.
+    /// Paxos has chosen this entry as the first entry of the new cluster.
     Chosen(FirstEntry),
-    /// Nothing is to be done now.
+    /// Nothing can be done now, for this reason.
     Wait(Waiting),
 }
 
-/// One server's part in the ballots.
+/// One server's part in the bootstrap Paxos, both as an acceptor and as a proposer.
 #[derive(Debug)]
 pub(super) struct Founding {
     pub(super) founder: Founder,
-    /// The durable state.
+    /// The acceptor state that is durable on disk.
     acceptor: Acceptor,
-    /// The state that is being stored, and the time when that began.
+    /// The acceptor state that is being written to disk, and the time when the write began.
     storing: Option<(Acceptor, u64)>,
-    /// The addresses of the servers that have asked this one, by id.
+    /// The addresses of the servers without a cluster that have contacted this server. It polls them too.
     learned: BTreeMap<NodeId, String>,
-    /// The servers that have this one as a seed, most recent last.
+    /// The servers that list this server among their seeds, most recent last.
     seed_of: VecDeque<NodeId>,
-    /// The name of a restored server that this empty one has heard of. It is never forgotten, because that
-    /// server does not answer while it restarts.
+    /// The name of a restored server that this server has seen. While it is set, this server does not help to bootstrap an empty cluster. It is never cleared, because a restored server that stops responding may only be restarting.
     restored: Option<String>,
     is_candidate: bool,
-    /// The time since when this server is the first candidate.
+    /// The time since which this server has been the highest-ranked candidate, and thus the proposer.
     leads_since_ms: Option<u64>,
     /// The number of ballots that this process has begun.
     ballots: u32,
@@ -127,7 +115,7 @@ pub(super) struct Founding {
 }
 
 impl Founding {
-    /// Continues from the stored `acceptor`.
+    /// Resumes from the `acceptor` state that was recovered from disk.
     pub(super) fn new(founder: Founder, acceptor: Acceptor) -> Founding {
         let restored = acceptor.entry.as_ref().filter(|entry| entry.origin != 0).map(|entry| {
             let mut members = entry.configuration().members;
@@ -149,17 +137,17 @@ impl Founding {
         }
     }
 
-    /// Returns the entry that this server has accepted last.
+    /// Returns the first entry that this server has accepted most recently.
     pub(super) fn accepted(&self) -> Option<&FirstEntry> {
         self.acceptor.entry.as_ref()
     }
 
-    /// Returns the name of a restored server that this one has heard of.
+    /// Returns the name of a restored server that this server has seen, if any.
     pub(super) fn restored_peer(&self) -> Option<&String> {
         self.restored.as_ref()
     }
 
-    /// Returns whether the server `id` has asked this one as its seed.
+    /// Returns whether the server `id` has contacted this server as one of its seeds.
     pub(super) fn is_seed_of(&self, id: NodeId) -> bool {
         self.seed_of.contains(&id)
     }
@@ -168,7 +156,7 @@ impl Founding {
         self.storing.is_some()
     }
 
-    /// Returns the state of this server for others.
+    /// Returns the description of this server, with its Paxos state, that it sends in requests and responses.
     pub(super) fn describe(&self, discovery: &Discovery) -> ServerInfo {
         self.founder.own.in_state(ServerState::Searching(SearchState {
             copy: self.founder.copy.clone(),
@@ -182,8 +170,9 @@ impl Founding {
         }))
     }
 
-    /// Returns the seeds of other servers that this one lacks, if neither gossip nor a list tells it of all founders.
-    /// They are asked too, but enlarge no quorum.
+    /// Returns the seeds of other servers that are not seeds of this server. They are polled too, but do not enlarge the quorum.
+    ///
+    /// Returns none if gossip or an initial member list already identifies all participants.
     fn seeds_of_seeds(&self, discovery: &Discovery) -> BTreeSet<String> {
         let Founder { own, copy, seats, .. } = &self.founder;
         let gossips = copy.is_none() && own.cluster_name.is_empty();
@@ -198,7 +187,7 @@ impl Founding {
         addrs.into_iter().take(MAX_LEARNED).cloned().collect()
     }
 
-    /// Returns the push-pulls that are due. `gossiped` has the addresses of further servers without a cluster.
+    /// Returns the state requests that are due, each with its destination address. `gossiped` has the addresses of additional servers without a cluster that gossip has found.
     pub(super) fn questions(
         &self,
         discovery: &mut Discovery,
@@ -221,7 +210,7 @@ impl Founding {
         due.into_iter().map(ask).collect()
     }
 
-    /// Returns the reply to a request, and a state that is to be stored.
+    /// Handles another server's request as a Paxos acceptor. Returns the response, and a new acceptor state that the caller must persist, if there is one.
     pub(super) fn answer(
         &mut self,
         request: &StateRequest,
@@ -243,7 +232,7 @@ impl Founding {
         (StateReply { consents, ..own.into() }, next)
     }
 
-    /// Notes a server without a cluster, which this one will ask in turn.
+    /// Records a request from a server without a cluster, so that this server polls the requester too.
     fn learn(&mut self, request: &StateRequest, discovery: &mut Discovery, now_ms: u64) {
         let asker = &request.from;
         self.heard(asker);
@@ -263,7 +252,7 @@ impl Founding {
         }
     }
 
-    /// Returns the promise or the acceptance that the ballot of `candidate` asks for, if that is new.
+    /// Returns the acceptor state after promising or accepting the ballot of `candidate`. Returns `None` if the ballot is not the candidate's own, is older than the current promise, or changes nothing.
     fn follow(&self, candidate: &ServerInfo) -> Option<Acceptor> {
         let asked = candidate.acceptor()?;
         if asked.promised.node != candidate.id.0 || asked.promised < self.acceptor.promised {
@@ -280,16 +269,16 @@ impl Founding {
         is_new.then_some(next)
     }
 
-    /// Handles the answer of the server at `from`, or `None` if an exchange with it has failed.
+    /// Handles the response of the server at `from`. `None` means that the exchange failed.
     pub(super) fn answered(&mut self, from: &str, answer: Option<&StateReply>, known: &Discovery) {
         match answer {
             Some(answer) => self.heard(&answer.from),
-            // A server that still runs asks again.
+            // Stop polling an address that no longer responds. If that server is still running, its next request adds it again.
             None => self.learned.retain(|_, addr| addr != from || known.poll.at(from).is_some()),
         }
     }
 
-    /// Notes that the last state that was to be stored is durable.
+    /// Records that the pending write of the acceptor state is durable.
     pub(super) fn stored(&mut self, discovery: &mut Discovery, now_ms: u64) {
         (self.acceptor, _) = self.storing.take().expect("a state is being stored");
         discovery.poll.hurry(now_ms);
@@ -301,7 +290,7 @@ impl Founding {
         }
     }
 
-    /// Returns whether this server takes part in the ballots of `asker`.
+    /// Returns whether this server is willing to act as an acceptor for the ballots of `asker`.
     fn consents(
         &self,
         own: &ServerInfo,
@@ -318,7 +307,7 @@ impl Founding {
             copies.all(|copy| copy.origin() == asker.origin() || !concerns(own, copy))
         };
 
-        // A server that was told to join may have lost its disk. It helps only if no seed can have a cluster.
+        // A server that is configured only to join, or that was a member before, may be a member that has lost its disk. It takes part only if all seeds of the requester respond, so that no cluster can be hidden behind an unreachable seed.
         let is_former_member = *bootstrap_ban == Some(Waiting::FormerMember);
         let may_found = copy.is_some() || *bootstrap != Bootstrap::Never && !is_former_member;
         is_welcome
@@ -331,13 +320,13 @@ impl Founding {
         self.storing.as_ref().is_some_and(|(_, since_ms)| now_ms >= since_ms + STALLED_MS)
     }
 
-    /// Ends the candidacy of this server.
+    /// Stops this server from being a candidate for the role of the Paxos proposer.
     pub(super) fn withdraw(&mut self) {
         self.is_candidate = false;
         self.leads_since_ms = None;
     }
 
-    /// Returns the next step in the ballots of an electorate.
+    /// Advances the bootstrap under the given quorum rule, and returns what this server should do next.
     pub(super) fn step(
         &mut self,
         electorate: Electorate,
@@ -352,6 +341,7 @@ impl Founding {
         if let Some(entry) = self.chosen(&census) {
             return Step::Chosen(entry.clone());
         }
+
         let present = self.electors(&census, |answer| answer.consents);
         if let Some(reason) = self.conflict(&census, &present) {
             return Step::Wait(reason);
@@ -361,7 +351,7 @@ impl Founding {
             return Step::Wait(reason);
         }
 
-        // Only the first candidate begins ballots, so that they rarely compete.
+        // Only the highest-ranked candidate starts ballots, so that ballots rarely compete.
         self.is_candidate = true;
         let is_rival = |server: &&ServerInfo| {
             server.as_searching().is_some_and(|search| search.is_candidate)
@@ -373,7 +363,7 @@ impl Founding {
         }
         self.leads_since_ms = Some(since_ms);
 
-        // A copy that was restored later may be about to become a candidate.
+        // A server with a more recent restore would rank higher, and may be about to become a candidate. Wait for it, up to the usual limit.
         let has_waited = now_ms >= since_ms + self.founder.wait_ms;
         let may_be_later = |server: &&ServerInfo| {
             server.is_hashing() && server.etcd_id().is_none() || rank(server).0 < rank(&own).0
@@ -395,7 +385,7 @@ impl Founding {
         next.unwrap_or(Step::Wait(Waiting::Ballot))
     }
 
-    /// Returns this server, and the others of its electorate that answer, have no cluster and pass `test`.
+    /// Returns the servers that count in this server's ballots: itself, and the eligible servers without a cluster whose latest response satisfies `test`.
     fn electors<'a>(&self, census: &Census<'a>, test: impl Fn(&StateReply) -> bool) -> Servers<'a> {
         let poll = &census.discovery.poll;
         let is_listed = |answer: &&StateReply| {
@@ -421,25 +411,25 @@ impl Founding {
         others.chain([census.own]).map(|server| (server.id, server)).collect()
     }
 
-    /// Returns the entry that this server has accepted, if enough servers have done so in the same ballot.
+    /// Returns the entry that this server has accepted, if a quorum has accepted it in the same ballot.
     fn chosen(&self, census: &Census<'_>) -> Option<&FirstEntry> {
         let entry = self.accepted().filter(|entry| entry.origin == census.own.origin())?;
         let agrees =
             |answer: &StateReply| ballots_of(&answer.from).accepted == self.acceptor.accepted;
-        // A copy that is not hashed yet would be quarantined as different, and fetched again.
+        // Wait until the local restored data is hashed. Before that, it would count as different from the entry's state, and would be quarantined and fetched again.
         let is_chosen =
             !census.own.is_hashing() && census.carries(entry, &self.electors(census, agrees));
         is_chosen.then_some(entry)
     }
 
-    /// Returns the reason why the servers that answer must not found a cluster together.
+    /// Returns the reason why the responding servers must not bootstrap a cluster together, such as different backups or duplicate names.
     fn conflict(&self, census: &Census<'_>, present: &Servers<'_>) -> Option<Waiting> {
         let own = census.own;
         let answers = census.discovery.poll.answers().filter(|answer| concerns(own, &answer.from));
         let servers = answers.clone().map(|answer| &answer.from);
         let is_counted = census.electorate != Electorate::Answering;
 
-        // A restore replaces a running cluster. Without a count, nothing else keeps two backups apart.
+        // A restore with a counted quorum replaces a running cluster, so it ignores servers that already have one. Without such a quorum they are checked too, because nothing else would prevent two clusters from different backups.
         let is_enough = census.is_quorum(present) && is_counted;
         for StateReply { from: other, has_namesake, .. } in answers {
             let competes = own.origin() != 0
@@ -455,19 +445,19 @@ impl Founding {
             return Some(Waiting::OtherList(other.name.clone()));
         }
 
-        // Neither of two namesakes could replace a lost disk later.
+        // Names must be unique, because a server that loses its disk later replaces its old member by name.
         let mut names = BTreeSet::new();
         let twin = present.values().find(|server| !names.insert(&server.name))?;
         Some(Waiting::Namesakes(twin.name.clone()))
     }
 
-    /// Returns whether another copy was restored for other members. Its majority may exclude this one's.
+    /// Returns whether `other` was restored with a different initial member list than this server. A majority of one list might not intersect a majority of the other.
     fn has_other_list(&self, own: &ServerInfo, other: &ServerInfo) -> bool {
         if own.id == other.id || list_of(own).is_empty() || list_of(other).is_empty() {
             return false;
         }
 
-        // A server's own name need not be the one in its list.
+        // A server's own name may differ from its name in the list, so match the other server by its entry, which also compares addresses.
         let seats = &self.founder.seats;
         let is_same = list_of(own).len() == list_of(other).len()
             && seats.iter().any(|seat| is_seat_of(seat, other))
@@ -477,7 +467,7 @@ impl Founding {
         !is_same
     }
 
-    /// Returns the next step of the first candidate, if one is due.
+    /// Runs the proposer's side of Paxos. Returns the next step, or `None` if the proposer has to wait.
     fn lead(
         &self,
         census: &Census<'_>,
@@ -494,7 +484,7 @@ impl Founding {
             false => has_waited && !needs_all && census.is_quorum(servers),
         };
 
-        // If no other server takes part, a ballot would decide nothing.
+        // If no other server takes part, skip Paxos and choose the entry directly.
         if present.len() == 1 && self.accepted().is_none() {
             let has_asked = has_waited
                 || census.discovery.has_tried_all() && census.discovery.seeds.unresolved.is_empty();
@@ -502,7 +492,7 @@ impl Founding {
                 .then(|| Step::Chosen(self.new_entry(own, present)));
         }
 
-        // Phase 1: a new ballot, unless this server's is the latest and can still succeed.
+        // Phase 1: start a new ballot, unless this server's ballot is the highest and can still succeed.
         let Acceptor { promised, accepted, .. } = self.acceptor;
         let latest = present.values().map(|server| ballots_of(server).promised).max()?;
         let is_spent = accepted == promised && census.pending(present) != self.accepted();
@@ -514,7 +504,7 @@ impl Founding {
             return None;
         }
 
-        // Phase 2: an entry that may have been chosen, or else a new one.
+        // Phase 2: propose the entry that an earlier ballot may have chosen, or else a new entry.
         let has_promised =
             |answer: &StateReply| answer.consents && ballots_of(&answer.from).promised == promised;
         let promisers = self.electors(census, has_promised);
@@ -525,8 +515,7 @@ impl Founding {
         Some(Step::Store(Acceptor { promised, accepted: promised, entry: Some(entry) }))
     }
 
-    /// Returns a first entry with this server and `founders` as voters, and reservations for the absent
-    /// servers of the list.
+    /// Builds a first entry with this server and `founders` as voters. Listed servers that are absent get reserved member entries.
     pub(super) fn new_entry(&self, own: &ServerInfo, founders: &Servers<'_>) -> FirstEntry {
         let Founder { seats, cluster, .. } = &self.founder;
         let others = founders.values().copied().filter(|founder| founder.id != own.id);
@@ -544,7 +533,7 @@ impl Founding {
         let mut encoded = BytesMut::new();
         configuration.encode(&mut encoded);
 
-        // This server accepts its own proposal first, so it has made none unless it has accepted one.
+        // Each proposal needs its own cluster id. A proposer accepts its own proposal first, so the configured id is unused if this server has accepted nothing. Otherwise, derive a new id from the ballot.
         let cluster = match self.accepted() {
             None => cluster.0,
             Some(_) => {
@@ -560,16 +549,15 @@ impl Founding {
     }
 }
 
-/// Returns the order of candidates: the copy that was restored last, and then the least id.
+/// Returns the key that orders candidates, lowest first: the most recently restored server wins, and then the lowest id.
 ///
-/// A later restore has a higher revision. A copy shows its revision in stale reads, so the cluster must not begin below
-/// it. An earlier copy may also be left from a restore whose cluster has used that revision.
+/// A later restore has a higher revision. A restored server exposes its revision in stale reads, so the cluster must not begin below it. An earlier restore may also be left over from a cluster that has already used its revision.
 fn rank(server: &ServerInfo) -> (Reverse<u64>, NodeId) {
     let restored = server.copy_state().filter(|_| server.etcd_id().is_none());
     (Reverse(restored.map_or(0, |state| state.compacted)), server.id)
 }
 
-/// Returns whether `other` has any part in the ballots of `founder`.
+/// Returns whether `other` matters in the ballots of the first server. A server that migrates from a frozen etcd ignores all servers that do not have the same data.
 fn concerns(founder: &ServerInfo, other: &ServerInfo) -> bool {
     founder.etcd_id().is_none() || other.origin() == founder.origin()
 }
@@ -578,7 +566,7 @@ fn is_seat_of(seat: &Seat, server: &ServerInfo) -> bool {
     seat.name == server.name || seat.is_at(&server.peer_addr)
 }
 
-/// Returns the names of the members that a server was restored for.
+/// Returns the names in the initial member list that a server was restored with. Empty if it has no such list.
 fn list_of(server: &ServerInfo) -> &[String] {
     server.copy().map_or(&[], |copy| &copy.list)
 }

@@ -1,7 +1,7 @@
-//! Lets a server with damaged data copy it from the others. `startup/healing.rs` has that server's side.
+//! Handles the request of a server with corrupt data to *heal*: to rejoin under a new id, and copy the data from the other members. This is the cluster's side; `startup/healing.rs` has the requester's side.
 //!
 //! ```text
-//!   damaged server                            leader
+//!   corrupt server                            leader
 //!   HealRequest(new id) ────────────────────> the old member is silent, and no other one heals
 //!                                             the hashes of a majority agree      (`comparison`)
 //!                                             logs the new id as a learner        (`policy`)
@@ -10,32 +10,29 @@
 //!   starts empty, catches up, deletes them    replaces the old member by name     (`policy`)
 //! ```
 //!
-//! The commit is the proof of a healthy majority: the entry was created after the request, the old
-//! member cannot have stored it, and each voter that has stored it has all earlier entries. The
-//! learner in the configuration also tells each later leader that a member is healing.
+//! The commit proves that a healthy majority exists without the corrupt server: the entry was created after the request, the old member cannot have stored it, and each voter that has stored it has all earlier entries. The learner in the configuration also shows each later leader that a member is healing.
 //!
-//! The damaged server runs no replica and writes nothing until the grant, so it never votes with
-//! state that it may have lost. Its requests travel as push-pulls, which need no cluster.
+//! The corrupt server runs no replica and writes nothing until the request is granted, so it never votes based on state that it may have lost. Its requests travel as push-pulls, which need no cluster.
 //!
-//! Its files wait in `damaged-ID/` until it votes again under its new id. After a crash, the next start continues.
+//! The corrupt files stay in `damaged-ID/` until the server votes again under its new id. After a crash, the next start continues the healing.
 
 use super::admission::{Refusal, Request, admit};
 use super::departure::Departures;
 use super::scope::{Effect, Scope};
 use crate::types::{ClusterId, Configuration, HealAnswer, HealReply, HealRequest, NodeId};
 
-/// The data from which a damaged server would get its copy.
+/// The state of this server's store, from which a corrupt server would copy its data.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Original {
-    /// The disk space that the copy needs.
+    /// The disk space that the healing server needs for its copy of the data.
     pub(crate) copy_bytes: u64,
     /// The alarm `CORRUPT` is raised.
     pub(crate) is_corrupt: bool,
-    /// The hashes of a majority have agreed recently.
+    /// A majority of the voters has recently reported the same hash of the store.
     pub(crate) is_agreed: bool,
 }
 
-/// Returns the reply to a server with damaged data, or `None` if this one has no cluster.
+/// Returns the response to a heal request, or `None` if this server has no cluster or the request is malformed.
 pub(crate) fn reply<R>(
     request: &HealRequest,
     original: Original,
@@ -58,7 +55,7 @@ pub(crate) fn reply<R>(
     Some(HealReply { answer: answer.into(), reason, cluster: cluster.0, members })
 }
 
-/// Returns whether the damaged files hold nothing but data of this cluster.
+/// Returns whether the requester's corrupt files contain only data of this cluster. If they no longer name a cluster, the old node id decides, or else the requester's name and address.
 fn has_data_of(request: &HealRequest, cluster: ClusterId, configuration: &Configuration) -> bool {
     match (request.cluster, request.old_node.map(NodeId)) {
         (Some(named), _) => named == 0 || named == cluster.0,
@@ -70,6 +67,7 @@ fn has_data_of(request: &HealRequest, cluster: ClusterId, configuration: &Config
     }
 }
 
+/// Decides on a heal request, and proposes the requester as a learner once that is safe. Only the leader can grant a request.
 fn decide<R>(
     request: &HealRequest,
     original: Original,

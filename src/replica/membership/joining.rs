@@ -1,39 +1,30 @@
-//! Decides whether an empty or restored server joins a cluster, founds one, or waits. The first row that applies
-//! wins, and its reason is what the log, `/readyz` and `mokv status` show.
+//! Decides whether an empty or restored server joins a cluster, bootstraps one, or waits. The first row that applies wins. The log, `/readyz` and `mokv status` show the reason for a wait.
 //!
 //! | | the server | and | so it |
 //! |---|---|---|---|
-//! | 1 | has accepted a first entry | that cluster exists | joins it |
-//! | 2 | is restored | a cluster has begun with its backup, and without its name | joins it |
-//! | 3 | is restored | | founds one with a majority |
+//! | 1 | has accepted a first entry in the bootstrap Paxos | that cluster exists | joins it |
+//! | 2 | is restored | a cluster was created from its backup, and has no member with its name | joins it |
+//! | 3 | is restored | | bootstraps a cluster with a majority |
 //! | 4 | is invited by several clusters | | waits |
-//! | 5 | is invited by one without a leader | a restore or a ballot is under way | waits |
-//! | 6 | is invited by one | most seeds report it, or all have answered or timed out | joins it |
-//! | 7 | knows of any cluster | | waits |
-//! | 8 | has no seeds | a cluster has listed it or asked for it, or still may | waits |
-//! | 9 | lists most voters of a cluster | that does not expect it | waits |
-//! | 10 | has heard of a restored server | | waits |
-//! | 11 | has no setting to bootstrap, or a directory that forbids it | | waits |
-//! | 12 | expects other founders | | founds one with them |
-//! | 13 | has `bootstrap` | all its seeds answer, and none of them goes first | founds one alone |
+//! | 5 | is invited by a cluster without a leader | a restore or a ballot is in progress | waits |
+//! | 6 | is invited by one cluster | most seeds report it, or all have responded or timed out | joins it |
+//! | 7 | has seen any cluster | | waits |
+//! | 8 | has no seeds | a cluster has listed or contacted its address, or still may | waits |
+//! | 9 | lists most voters of a cluster | that cluster does not expect it | waits |
+//! | 10 | has seen a restored server | | waits |
+//! | 11 | is not configured to bootstrap, or has a directory that forbids it | | waits |
+//! | 12 | expects other initial members | | bootstraps a cluster with them |
+//! | 13 | has `bootstrap` | all its seeds respond, and none of them has precedence | bootstraps a cluster alone |
 //!
-//! A non-voter founds nothing.
+//! A non-voter never bootstraps a cluster.
 //!
-//! Another server may take over an address. So only its seeds invite a server, or a cluster that dials it by its id.
-//! Without seeds, any cluster that contacts it does. `newcomer` filters both, and `founding` runs the ballots.
+//! A cluster *invites* a server if one of the server's seeds belongs to it, or if it dials the server by node id. Other contact does not count, because the server may have taken over the address of an unrelated server. Without seeds, any cluster that contacts the server invites it. The [join filter](super::newcomer) restricts both cases, and the [bootstrap Paxos](super::founding) runs the ballots.
 //!
-//! A restore replaces the cluster that it was taken from, even if that still runs. A former member founds no empty
-//! cluster, because its clients would take that for the old one. The same holds beside the files of another program,
-//! and for a server that was told to join. These servers still join a cluster that exists.
+//! A restore replaces the cluster that its backup was taken from, even if that cluster still runs. A former member never bootstraps an empty cluster, because its clients would take that for the old one. The same holds for a directory with the files of another program, and for a server that was configured to join. These servers still join a cluster that exists.
 //!
-//! A silent seed may have the data, so `bootstrap` waits for it without a limit. Several servers with that setting
-//! would then found their clusters at the same moment, when the last one starts. So a server yields to such a seed,
-//! and of two that are each other's seeds, the least id goes first.
+//! An unreachable seed may have the data, so `bootstrap` waits for it without a time limit. Several servers with that setting would then bootstrap separate clusters at once, when the last one starts. So a server gives precedence to a seed that also has `bootstrap`. If two servers are each other's seeds, the lower id has precedence.
 //!
-//! A server with `bootstrap` and no seeds may be a first member that has lost its disk. So it listens for 2 s before it
-//! founds a cluster, or for 15 s if a member dials it meanwhile; on a loopback address it does not wait. If a cluster
-//! turns up, its log says how to join that or to stay apart. Once others have joined, it warns `bootstrap is still set`
-//! at each start, until it has seeds.
+//! A server with `bootstrap` and no seeds may be a first member that has lost its disk. So it listens for 2 s before it bootstraps, or for 15 s if a member dials it meanwhile; on a loopback address it does not wait. If a cluster appears, the server logs how to join it or how to stay separate. Once other servers have joined, it warns `bootstrap is still set` at each start, until it has seeds.
 //!
 //! A directory remembers `--initial-cluster-state=existing`, since a tool may restart the server without the
 //! `--initial-*` flags. `--initial-cluster-state=new` revokes that.
@@ -51,35 +42,35 @@ use crate::types::{
     Acceptor, ClusterId, FirstEntry, MemberState, NodeId, RestoredCopy, ServerInfo, StateReply,
 };
 
-/// The time for which a server waits for seeds that do not resolve, before it joins the cluster of the others.
+/// How long a server waits for seeds that do not resolve, before it joins the cluster that its other seeds report.
 const SEED_TIMEOUT_MS: u64 = 3_000;
 
-/// The findings of gossip, of the links and of `newcomer`.
+/// What gossip, the peer links and the join filter have observed. The decision to join or bootstrap is based on this.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Evidence {
-    /// The time at which the search has begun.
+    /// The time at which this server began to search for a cluster.
     pub(super) since_ms: u64,
-    /// The clusters of the living servers that contact this one.
+    /// The clusters of the live servers that contact this server.
     pub(super) clusters: BTreeSet<ClusterId>,
-    /// A cluster whose configuration has this server's id.
+    /// A cluster that has dialed this server by its node id, and so has it in its configuration.
     pub(super) named_by: Option<ClusterId>,
-    /// The addresses of the living servers without a cluster, by id.
+    /// The addresses of the live servers without a cluster, by id.
     pub(super) searching: BTreeMap<NodeId, String>,
     pub(super) claim: Option<AddressClaim>,
-    /// The reason why the seed with this name counts as silent.
+    /// The reason why a seed's responses are ignored, and the name of that seed.
     pub(super) mismatch: Option<(Mismatch, String)>,
 }
 
-/// The next step of a search.
+/// The next action of a server that searches for a cluster.
 #[derive(Debug)]
 pub(super) enum SearchStep {
     Enter(Founded),
-    /// Store this state of the ballots.
+    /// Persist this Paxos acceptor state.
     Store(Acceptor),
     Wait(Waiting),
 }
 
-/// The result of the table.
+/// Whether a server joins a cluster, bootstraps one with other servers, or waits.
 #[expect(clippy::large_enum_variant, reason = "it is only returned")]
 enum Verdict {
     Join(Founded),
@@ -87,7 +78,7 @@ enum Verdict {
     Wait(Waiting),
 }
 
-/// The inputs of the table.
+/// The inputs of the decision to join, bootstrap or wait.
 struct Situation<'a> {
     own: &'a ServerInfo,
     founding: &'a Founding,
@@ -118,7 +109,7 @@ pub(super) fn next_step(
         }
     };
 
-    // A seed that only counts as silent explains more than a lack of servers does.
+    // If servers seem to be missing while a seed is being ignored, report why it is ignored. That is more useful to the operator.
     let lacks_servers = matches!(
         reason,
         Waiting::NoBootstrap
@@ -139,7 +130,7 @@ impl Situation<'_> {
     fn verdict(&self) -> Verdict {
         let known = self.known_clusters();
 
-        // Rows 1 to 3. A copy that is not hashed yet would be quarantined as different.
+        // Rows 1 to 3 of the module's table. A restored server joins only once its data is hashed; before that, the data would count as different from the cluster's, and be quarantined.
         if !self.own.is_hashing() {
             let accepted =
                 self.founding.accepted().filter(|entry| known.contains(&ClusterId(entry.cluster)));
@@ -155,7 +146,7 @@ impl Situation<'_> {
         if known.is_empty() { self.without_cluster() } else { self.beside_cluster() }
     }
 
-    /// Narrows a verdict if this server is a non-voter.
+    /// Restricts a decision for a non-voter, which may join a cluster that exists but never bootstraps one.
     fn for_non_voter(&self, verdict: Verdict) -> Verdict {
         match verdict {
             _ if !self.own.is_non_voter() => verdict,
@@ -169,7 +160,7 @@ impl Situation<'_> {
         }
     }
 
-    /// Decides rows 4 to 7.
+    /// Decides whether to join or wait when some cluster is known to exist (rows 4 to 7 of the module's table).
     fn beside_cluster(&self) -> Verdict {
         let invitations = Vec::from_iter(self.invitations());
         let restored = self.discovery.poll.servers().find(|server| server.copy().is_some());
@@ -178,7 +169,7 @@ impl Situation<'_> {
         Verdict::Wait(match (&invitations[..], restored) {
             ([_, _, ..], _) => Waiting::SeveralClusters,
             (_, Some(restored)) if !is_needed => Waiting::BesideRestored(restored.name.clone()),
-            // Its entry may be chosen, and that cluster needs its vote.
+            // This server has accepted the first entry of another new cluster. Paxos may have chosen that entry, and that cluster would then need this server's vote.
             ([_], _) if !is_needed && self.founding.accepted().is_some() => {
                 Waiting::SeveralClusters
             }
@@ -192,7 +183,7 @@ impl Situation<'_> {
         })
     }
 
-    /// Decides rows 8 to 13.
+    /// Decides whether to bootstrap or wait when no cluster is known (rows 8 to 13 of the module's table).
     fn without_cluster(&self) -> Verdict {
         let founder = &self.founding.founder;
         let Evidence { claim, mismatch, .. } = self.evidence;
@@ -214,7 +205,7 @@ impl Situation<'_> {
         })
     }
 
-    /// Decides row 13. The server may have helped other founders, or may have lost its disk.
+    /// Decides whether a server with `bootstrap` may create a cluster alone (row 13 of the module's table). It must wait if it has accepted another server's proposal, or if an unreachable seed may have a cluster that it belonged to before it lost its disk.
     fn alone(&self) -> Verdict {
         let founders = Servers::from([(self.own.id, self.own)]);
         if let Some(entry) = self.founding.accepted() {
@@ -230,14 +221,13 @@ impl Situation<'_> {
         }
     }
 
-    /// Returns whether a seed has `bootstrap` too, and goes first. It does so unless it yields to this server, which it
-    /// knows only as a seed of its own.
+    /// Returns whether `seed` also has `bootstrap`, and has precedence over this server. This server has precedence only if it has the lower id and is itself a seed of that server; otherwise that server would not wait for it.
     fn yields_to(&self, seed: &ServerInfo) -> bool {
         let seed_yields = self.own.id < seed.id && self.founding.is_seed_of(seed.id);
         seed.as_searching().is_some_and(|search| search.bootstraps_alone) && !seed_yields
     }
 
-    /// Returns the servers with a cluster that answer now.
+    /// Returns the states of the polled servers that currently respond and have a cluster.
     fn members(&self) -> impl Iterator<Item = &MemberState> {
         self.discovery.poll.servers().filter_map(ServerInfo::as_member)
     }
@@ -249,8 +239,7 @@ impl Situation<'_> {
         answering.chain(reported).chain(contacting).collect()
     }
 
-    /// Returns the cluster that has begun with a copy's backup, or that reserves its seat. A cluster with this
-    /// server's name comes from an earlier restore.
+    /// Returns the cluster that a restored server should join: one that was created from the same backup, or that reserves its etcd member id. A cluster that already has a member with this server's name comes from an earlier restore, and does not count.
     fn cluster_of(&self, copy: &RestoredCopy) -> Option<Founded> {
         let is_own = |answer: &&StateReply| {
             answer.from.origin() == copy.origin && !answer.has_namesake
@@ -262,7 +251,7 @@ impl Situation<'_> {
         })
     }
 
-    /// Returns the clusters that invite this server.
+    /// Returns the clusters that this server may join: those whose data its seeds have, and one that has dialed it by id. Without seeds, returns all clusters that contact it.
     fn invitations(&self) -> BTreeSet<ClusterId> {
         if !self.discovery.has_seeds() {
             return self.evidence.clusters.clone();
@@ -272,20 +261,20 @@ impl Situation<'_> {
         let mut clusters = BTreeSet::from_iter(
             with_data.map(|(cluster, _)| cluster).chain(self.evidence.named_by),
         );
-        // The members of a replaced cluster stop, and never take their answers back.
+        // The members of a replaced cluster stop, but their last reports stay recorded. So if several clusters were reported, keep only those with a member that still responds.
         if clusters.len() > 1 && self.discovery.has_tried_all() {
             clusters.retain(|cluster| self.members().any(|member| member.cluster == *cluster));
         }
         clusters
     }
 
-    /// Returns whether a cluster serves, or has this server's id.
+    /// Returns whether `cluster` has a leader, or has dialed this server by its node id.
     fn is_needed_by(&self, cluster: ClusterId) -> bool {
         self.evidence.named_by == Some(cluster)
             || self.members().any(|member| member.cluster == cluster && member.has_leader)
     }
 
-    /// Returns whether one stale seed cannot be all that speaks for a cluster.
+    /// Returns whether a majority of the seeds reports `cluster`, or it has dialed this server by id. A single stale seed is then not the only evidence for it.
     fn is_confirmed(&self, cluster: ClusterId) -> bool {
         let seeds = self.discovery.others().count() + self.discovery.seeds.unresolved.len();
         let reports =
@@ -293,20 +282,20 @@ impl Situation<'_> {
         self.evidence.named_by == Some(cluster) || reports > seeds / 2
     }
 
-    /// Returns whether each seed has answered or timed out.
+    /// Returns whether each seed has responded, failed, or stayed unresolved until the timeout.
     fn has_heard_seeds(&self) -> bool {
         let is_late = self.now_ms >= self.evidence.since_ms + SEED_TIMEOUT_MS;
         self.discovery.has_tried_all() && (self.discovery.seeds.unresolved.is_empty() || is_late)
     }
 }
 
-/// Returns the way into the cluster that begins with `entry`.
+/// Returns what this server needs to enter the cluster whose first entry is `entry`.
 fn chosen(own: &ServerInfo, entry: &FirstEntry) -> Founded {
     let configuration = entry.configuration();
     let mut others = configuration.members.iter().filter(|(id, _)| **id != own.id);
     let seed = others.next().map(|(_, member)| member.peer_addr.clone());
 
-    // An empty founder of a restored cluster gets the snapshot from the leader.
+    // An initial member that lacks the entry's restored state starts without the entry, and receives the snapshot from the leader.
     let has_state = own.origin() == entry.origin && own.copy_state() == entry.state;
     let first = (has_state && configuration.contains(own.id)).then_some(configuration);
     Founded { cluster: ClusterId(entry.cluster), first, seed }

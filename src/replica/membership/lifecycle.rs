@@ -1,4 +1,4 @@
-//! Follows a server from its search for a cluster until it is a member.
+//! Tracks a server from its search for a cluster until it is a member, and exchanges that state with other servers.
 
 use std::assert_matches;
 
@@ -21,14 +21,14 @@ use crate::types::{
     ServerState, StateReply, StateRequest, Term,
 };
 
-/// The interval at which a server without a cluster's data, or that knows no living server, asks its seeds.
+/// The interval at which a server polls its seeds while it has no data of a cluster, or gossip has found no live peer.
 const ASK_INTERVAL_MS: u64 = 500;
-/// The same while a member misses a seed. An empty server there must hear of the cluster while it listens.
+/// The interval at which a member polls its seeds while one of them is missing. An empty server that starts at that address listens only briefly before it bootstraps, and must be contacted within that time.
 const MISSING_INTERVAL_MS: u64 = LISTEN_MS / 2;
-/// The same otherwise.
+/// The interval at which a member polls its seeds while all of them are alive.
 const REJOIN_INTERVAL_MS: u64 = 10_000;
 
-/// The place of one server in the life cycle.
+/// The progress of this server towards membership: searching for a cluster, entering one, or being a member.
 #[derive(Debug)]
 pub(crate) struct Lifecycle {
     /// The id, the name and the addresses of this server.
@@ -44,11 +44,11 @@ pub(crate) struct Lifecycle {
 #[derive(Debug)]
 enum Phase {
     Searching(Box<Search>),
-    /// The server stores its choice. It answers others with its last state meanwhile.
+    /// The server is persisting the cluster that it has chosen, or is about to restart. Meanwhile, it responds to requests with its previous state.
     Entering(Box<ServerInfo>),
     Member {
         cluster: ClusterId,
-        /// Data of an earlier server is quarantined.
+        /// The files of this directory's previous server are quarantined, and this server is copying the data from the cluster.
         is_healing: bool,
         loss: LossTimer,
     },
@@ -61,7 +61,7 @@ impl Phase {
 }
 
 impl Lifecycle {
-    /// Continues from the recovered ballots and log.
+    /// Resumes from the Paxos acceptor state and the Raft log that were recovered from disk.
     pub(super) fn new(config: &Config, acceptor: &Acceptor, raft: &Raft, now_ms: u64) -> Lifecycle {
         let gossip::Identity { id, name, peer_addr, rpc_addr, .. } = config.gossip.identity.clone();
         let discovery = Discovery::new(id, peer_addr.clone());
@@ -88,12 +88,12 @@ impl Lifecycle {
         Some(cluster)
     }
 
-    /// Returns whether this restored server has waited in vain for a majority.
+    /// Returns whether this server is restored, and has not found a majority for the bootstrap within the usual wait.
     pub(crate) fn is_outnumbered(&self) -> bool {
         matches!(&self.phase, Phase::Searching(search) if search.is_outnumbered)
     }
 
-    /// Returns whether this server neither sends nor takes gossip.
+    /// Returns whether this server must neither send nor accept gossip, because it has no cluster yet and gossip cannot show which cluster it may join.
     pub(crate) fn is_quiet(&self) -> bool {
         self.cluster().is_none() && self.newcomer.is_quiet(&self.discovery)
     }
@@ -102,12 +102,12 @@ impl Lifecycle {
         matches!(self.phase, Phase::Member { is_healing: true, .. })
     }
 
-    /// Returns the reason why this server has no cluster, or none of its data.
+    /// Returns why this server is still waiting to enter a cluster, or to receive its cluster's data.
     pub(crate) fn waiting(&self) -> Option<&Waiting> {
         self.reminder.reason()
     }
 
-    /// Returns the state of this server for others.
+    /// Returns the description of this server that it sends in state requests and responses.
     pub(super) fn describe<R>(&self, cx: &Scope<'_, R>) -> ServerInfo {
         let raft = &*cx.raft;
         match self.phase {
@@ -128,15 +128,15 @@ impl Lifecycle {
         self.discovery.others()
     }
 
-    /// Asks the server at `to` for its state.
+    /// Sends a state request to the server at `to`.
     pub(super) fn ask<R>(&self, to: String, cx: &mut Scope<'_, R>) {
         let bytes = StateRequest::from(self.describe(cx)).into_bytes();
         cx.output.push(Action::PushPull { to, bytes });
     }
 
-    /// Returns true if the seeds are to be resolved now: often without a cluster or while gossip knows no living
-    /// server, and rarely otherwise. If all servers restart during a partition, each side finds only its own
-    /// servers, and must go on to find the other side.
+    /// Returns true, and restarts the timer, if the seeds should be resolved and polled now.
+    ///
+    /// That happens often while this server has no data or no live peer, and rarely otherwise. It never stops: if all servers restart during a partition, each side finds only its own servers, and must find the other side later.
     pub(super) fn resolves_seeds(&mut self, gossip: &Gossip, raft: &Raft, now_ms: u64) -> bool {
         let has_data = self.cluster().is_some() && !is_blank(raft);
         let interval_ms = if !has_data || gossip.is_alone() {
@@ -153,7 +153,7 @@ impl Lifecycle {
         is_due
     }
 
-    /// Takes the addresses of the seeds, and gossips with those that may know further servers.
+    /// Stores the resolved seed addresses, and contacts the seeds that are not already known to be live members.
     pub(crate) fn resolved<R>(&mut self, seeds: Seeds, cx: &mut Scope<'_, R>) {
         self.discovery.resolved(seeds);
         let others = Vec::from_iter(self.discovery.others().cloned());
@@ -169,7 +169,7 @@ impl Lifecycle {
             }
         }
 
-        // The unknown seeds may belong to another cluster. A blank member needs the state of all.
+        // Poll the unknown seeds, because they may belong to another cluster. A member without data polls all seeds, to detect whether its cluster is lost.
         if cx.cluster.is_some() {
             let asked = if is_blank(cx.raft) { &others } else { &unknown };
             for to in self.discovery.poll.due(&asked.iter().collect(), cx.now_ms) {
@@ -178,24 +178,24 @@ impl Lifecycle {
         }
     }
 
-    /// Notes that a member of `cluster` has dialed this server by its id.
+    /// Records that a member of `cluster` has dialed this server by its node id.
     pub(crate) fn named_by(&mut self, cluster: ClusterId) {
         if let Phase::Searching(search) = &mut self.phase {
             search.named_by = Some(cluster);
         }
     }
 
-    /// Notes that a member of another cluster wants a link to this address.
+    /// Records that a member of `cluster`, which this server does not belong to, has dialed this server's address.
     pub(crate) fn dialed(&mut self, cluster: ClusterId) {
         self.newcomer.dialed(cluster);
     }
 
-    /// Notes that the server `node` at `from` has gossiped as a member of `cluster`, or of none.
+    /// Records that the server `node` at `from` has gossiped as a member of `cluster`, or of none.
     pub(crate) fn gossiped(&mut self, from: &str, node: NodeId, cluster: Option<ClusterId>) {
         self.discovery.gossiped(from, node, cluster);
     }
 
-    /// Notes that an exchange with the server at `from` has failed.
+    /// Records that a state request to the server at `from` has failed.
     pub(crate) fn unanswered(&mut self, from: &str) {
         if let Phase::Searching(search) = &mut self.phase {
             search.founding.answered(from, None, &self.discovery);
@@ -203,7 +203,7 @@ impl Lifecycle {
         self.discovery.poll.failed(from);
     }
 
-    /// Handles the reply of the server at `from`.
+    /// Handles the response of the server at `from` to a state request.
     pub(super) fn answered<R>(&mut self, from: &str, mut reply: StateReply, cx: &mut Scope<'_, R>) {
         let former = cx.config.start.rejoins.as_ref().map(|rejoin| rejoin.cluster);
         let is_own = self.cluster().or(former).is_some_and(|cluster| continues(cluster, &reply));
@@ -211,19 +211,20 @@ impl Lifecycle {
         let may_join = is_own
             || is_bound
             || self.newcomer.accepts(from, &reply.from, &mut cx.peers.addresses, cx.now_ms);
+
         match (&mut self.phase, &mut reply.from.state) {
             (Phase::Searching(_), _) if !may_join => return self.discovery.ignore(from),
             (Phase::Searching(search), _) => {
                 search.founding.answered(from, Some(&reply), &self.discovery)
             }
-            // A blank member must not take that cluster for the heir of its own.
+            // This server may not join that cluster. Record it as leaderless, so that a member without data does not take it for the replacement of its own cluster.
             (_, ServerState::Member(other)) if !may_join => other.has_leader = false,
             _ => {}
         }
         self.discovery.answered(from, Some(reply), cx.now_ms);
     }
 
-    /// Returns the reply to the request of another server.
+    /// Handles another server's state request, and returns the response.
     pub(super) fn asked<R>(&mut self, request: &StateRequest, cx: &mut Scope<'_, R>) -> StateReply {
         match &mut self.phase {
             Phase::Searching(search) if request.from.matches(&self.own.cluster_name) => {
@@ -235,14 +236,14 @@ impl Lifecycle {
         }
     }
 
-    /// Notes that the last state of the ballots is durable.
+    /// Records that the pending write of the Paxos acceptor state is durable.
     pub(crate) fn stored(&mut self, now_ms: u64) {
         if let Phase::Searching(search) = &mut self.phase {
             search.founding.stored(&mut self.discovery, now_ms);
         }
     }
 
-    /// Notes that the cluster id is durable. A founder's Raft restarts from the `first` entry.
+    /// Makes this server a member of `cluster`, once the cluster id is durable. On an initial member, Raft restarts with `first` as its log.
     pub(super) fn entered<R>(
         &mut self,
         cluster: ClusterId,
@@ -251,7 +252,7 @@ impl Lifecycle {
     ) {
         assert_matches!(self.phase, Phase::Entering(_), "a server enters only one cluster");
 
-        // A quiet server begins to gossip at once.
+        // If gossip was suppressed until now, contact the seeds at once instead of waiting for the timer.
         if self.is_quiet() {
             self.asked_ms = None;
         }
@@ -273,19 +274,19 @@ impl Lifecycle {
         }
     }
 
-    /// Hashes the next part of a restored copy, which must be loaded.
+    /// Hashes the next part of the restored data. The store must be fully loaded.
     pub(crate) fn hash_copy(&mut self, store: &mut Store, config: &Config) {
         if let Phase::Searching(search) = &mut self.phase {
             search.hash_copy(store, config);
         }
     }
 
-    /// Returns whether parts of it are left.
+    /// Returns whether the hashing of the restored data has begun and is not complete.
     pub(crate) fn is_hashing(&self) -> bool {
         matches!(&self.phase, Phase::Searching(search) if search.is_hashing())
     }
 
-    /// Takes the steps that are due.
+    /// Continues the search for a cluster. On a member, checks whether healing is complete, and whether the cluster is lost.
     pub(super) fn advance<R>(&mut self, cx: &mut Scope<'_, R>) {
         self.newcomer.tick(&self.discovery, cx.now_ms);
         match &mut self.phase {
@@ -321,15 +322,16 @@ impl Lifecycle {
     }
 }
 
-/// Returns whether a reply comes from `cluster`, or from a forced successor in which the asker's name is free.
-/// The asker was judged when it entered `cluster`, and its list may be outdated by now.
+/// Returns whether a response comes from `cluster`, or from a cluster that replaced it by a forced recovery and in which this server's name is free.
+///
+/// Such a response bypasses the join filter: this server passed it when it entered `cluster`, and its initial member list may be outdated by now.
 fn continues(cluster: ClusterId, reply: &StateReply) -> bool {
     reply.from.as_member().is_some_and(|member| {
         member.cluster == cluster || member.replaces.contains(&cluster) && !reply.has_namesake
     })
 }
 
-/// Stores the choice of a cluster. A restored server restarts for that, because its files must be rewritten.
+/// Persists the chosen cluster. A restored server restarts to do so, because its files must be rewritten.
 fn enter<R>(found: Founded, cx: &mut Scope<'_, R>) {
     if cx.config.start.restored.is_some() {
         return cx.output.push(Action::End(Ending::Founded(found.into())));
@@ -344,13 +346,13 @@ fn enter<R>(found: Founded, cx: &mut Scope<'_, R>) {
     cx.effects.push(Effect::Store(request.into()));
 }
 
-/// Returns the end of the log of a member that has no leader. Under a leader, it would change with each answer.
+/// Returns the position of the last log entry, or `None` while a leader is known. Under a leader the position changes constantly, which would make every response differ from the previous one.
 fn leaderless_log_end(raft: &Raft) -> Option<LogEnd> {
     let last = raft.outline().last;
     raft.leadership().1.is_none().then_some(LogEnd { term: last.term.0, index: last.index.0 })
 }
 
-/// Returns the reply of the member `own`, with what its configuration says about the asker.
+/// Builds the response of a member to a state request: its own description `own`, and what its configuration says about the requester.
 fn reply_of_member(own: ServerInfo, asker: &ServerInfo, raft: &Raft) -> StateReply {
     let roster = &raft.configuration().roster;
     let mut members = raft.configuration().members.iter();

@@ -1,20 +1,13 @@
-//! Chooses the servers that a member dials, and introduces it to them.
+//! Chooses the servers that a member dials, and sends them its peer info.
 //!
-//! A displaced server has started at an address that its log does not list for it. It may be a copy, which must not
-//! reach the members of its original. So it dials only the servers that gossip knows, and those that have dialed it.
-//! Until its move is confirmed, it also names no other members to its clients, which would go on to call them.
-//! The leader records new addresses only once every member has answered, since those that have met might all be copies.
+//! A server is at an *unconfirmed address* if it has started at an address that its Raft configuration does not list for it. It may be running on a copy of another member's data directory, and a copy must not reach the original's peers. So it dials only the servers that gossip has found, and those that have dialed it. Until its move is confirmed, it also does not list the other members to its clients, which would go on to call them. The leader records new addresses only once every member has responded, because the servers that have found each other might all be copies.
 //!
 //! A cluster's only member needs no seeds to move, and neither does one whose host name gets a new IP address. With
 //! `confirm-moves: false` no member needs them, and a copy can take the place of its original.
 //!
-//! If one of its seeds is another logged member, the server would reach the members anyway. So while that seed is down,
-//! the logged members serve as further seeds. It tries its own former address first: a running original ends its copy there.
+//! If one of its seeds is another member of its configuration, the server would reach the members anyway. So while that seed is down, the other members serve as extra seeds. The server tries its own former address first: if the original is still running there, the copy detects it and stops.
 //!
-//! A copy may also keep the address of its original, if it listens on all addresses. A member behind NAT looks the
-//! same, and so does one whose name does not tell its address. Such a server counts as displaced only if it has no
-//! seeds. The members then find it by dialing it. If all of them wait so, each gets the questions that the others
-//! send to its address (`departure`). A copy gets none, since that address leads to its original.
+//! A copy may also keep the address of its original, if it listens on all interfaces. A member behind NAT looks the same, and so does one whose host name does not reveal its address. Such a server counts as unconfirmed only if it has no seeds. The members then find it by dialing it. If all members wait in this way, each receives the [removal queries](super::departure) that the others send to its address, which confirms that address. A copy receives none, because the address leads to the original.
 
 use std::collections::BTreeMap;
 
@@ -26,18 +19,18 @@ use crate::replica::message::PeerMessage;
 use crate::replica::peers::Peers;
 use crate::types::{Configuration, NodeId, StateRequest};
 
-/// The rule by which this server dials others.
+/// The rule for which other servers this server dials.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Links {
-    /// It dials all members.
+    /// This server is at its known address, and dials all members.
     InPlace,
-    /// It may be a copy.
+    /// This server may be running on a copy of another member's data directory. It dials only the servers that gossip has found, and those that have dialed it.
     Displaced,
 }
 
 impl Links {
     pub(super) fn new(config: &Config, raft: &Raft) -> Links {
-        // A sole member has no peer of an original to keep away from. Servers that join it later are its own.
+        // A single-member cluster has no peers that a copy could disturb, so it needs no restriction. Servers that join it later belong to this server's cluster.
         let has_others = raft.configuration().members.keys().any(|id| *id != config.raft.id);
         if config.start.standing.may_be_copy() && has_others {
             Links::Displaced
@@ -46,7 +39,7 @@ impl Links {
         }
     }
 
-    /// Notes the request of another server. A displaced member sends it to the address that the log has for this one.
+    /// Lifts the dial restriction if `request` proves that this server's address in the configuration leads here. That is the case for a removal query of another member, which is sent to that address.
     pub(super) fn asked<R>(&mut self, request: &StateRequest, cx: &Scope<'_, R>) {
         let is_to_logged_addr = request.former_addr.is_some()
             && request.from.cluster() == cx.cluster
@@ -56,10 +49,9 @@ impl Links {
         }
     }
 
-    /// Returns whether this server may still be a copy that is apart from the real members.
+    /// Returns whether this server may still be a copy that runs separately from the real members.
     ///
-    /// That ends once the log has its address, and the address is known to lead here: a leader logs no address while
-    /// it may be a copy itself (`policy`). It also ends at a link to a member that has not moved.
+    /// That ends once the configuration has this server's address and the address is known to lead here, because a leader that may itself be a copy records no addresses. It also ends once this server is connected to a member that has not moved.
     pub(crate) fn is_unconfirmed(
         self,
         configuration: &Configuration,
@@ -79,7 +71,7 @@ impl Links {
         !is_logged && !reaches_original
     }
 
-    /// Returns whether this server contacts a member at its address in the log.
+    /// Returns whether this server may dial the member `id` at the address that the Raft configuration has for it.
     fn trusts_log<R>(self, id: NodeId, cx: &Scope<'_, R>) -> bool {
         let is_caller = || {
             cx.peers.has_dialed_from_home(id, cx.raft.configuration())
@@ -88,14 +80,14 @@ impl Links {
         id != cx.id() && (self == Links::InPlace || is_caller())
     }
 
-    /// Returns the addresses in the log with which this server gossips, beside its seeds.
+    /// Returns the addresses from the Raft configuration that this server uses as gossip seeds, in addition to the configured seeds.
     pub(super) fn logged_seeds<R>(self, cx: &mut Scope<'_, R>) -> Vec<String> {
         let seeks_members = self == Links::Displaced
             && cx.config.start.standing == Standing::Moved
             && cx.leadership.leader.is_none()
             && has_member_as_seed(cx);
 
-        // The delay until a majority counts as missing lets the original answer, before any peer hears of its copy.
+        // A moved server tries its own former address at once, and the other members only once it has lacked a majority for a while. The delay lets a running original respond before any peer learns of its copy.
         let is_seed = |id: NodeId| {
             self.trusts_log(id, cx) || seeks_members && (id == cx.id() || cx.lacks_majority)
         };
@@ -103,15 +95,14 @@ impl Links {
         seeds.map(|(_, member)| member.peer_addr.clone()).collect()
     }
 
-    /// Keeps links to all members of the configuration, and to all living servers of the cluster in
-    /// gossip: a new server must answer a leader that is not in its log yet.
+    /// Updates the set of peer links: the members of the configuration that this server may dial, and all live servers of the cluster that gossip has found. The latter are needed because a new server must respond to a leader that is not in its log yet.
     pub(crate) fn refresh<R>(self, cx: &mut Scope<'_, R>) {
         let Some(cluster) = cx.cluster else { return };
         let configuration = cx.raft.configuration();
         let trusted = configuration.members.iter().filter(|(id, _)| self.trusts_log(**id, cx));
         let mut wanted = BTreeMap::from_iter(trusted.map(|(id, member)| (id, &member.peer_addr)));
 
-        // Gossip has newer addresses than the log.
+        // Gossip has newer addresses than the configuration, so its addresses take precedence.
         for member in cx.gossip.members() {
             let is_wanted = member.state.is_live() || configuration.contains(member.id);
             if member.cluster == Some(cluster) && is_wanted {
@@ -119,7 +110,7 @@ impl Links {
             }
         }
 
-        // In the log of a copy, the address from `MemberUpdate` leads to a real member too.
+        // Use the addresses that `MemberUpdate` has set, unless this server may be a copy. They lead to real members too, which a copy must not reach.
         let may_be_copy = self.is_unconfirmed(configuration, cx.config, cx.peers);
         let seats = configuration.roster.seats.iter();
         let updated = seats.filter(|seat| seat.peer_urls != seat.advertised && !may_be_copy);
@@ -136,16 +127,16 @@ impl Links {
         cx.peers.set_links(&wanted, cx.output);
     }
 
-    /// Sends this server's changed profile to all connected peers.
+    /// Sends this server's peer info to all connected peers, after it has changed.
     pub(crate) fn announce_profile<R>(self, cx: &mut Scope<'_, R>) {
         for peer in Vec::from_iter(cx.peers.connected()) {
             self.introduce(peer, cx);
         }
     }
 
-    /// Sends this server's profile to a peer, once both links are up.
+    /// Sends this server's peer info to `peer`, once the links in both directions are up.
     pub(crate) fn introduce<R>(self, peer: NodeId, cx: &mut Scope<'_, R>) {
-        // Another copy must not take this one for its original, and dial that.
+        // A server at an unconfirmed address does not wait for the incoming link. Without its peer info, another copy could take it for the original, and dial the original's address.
         let is_due = self == Links::Displaced || cx.peers.format_of(peer).is_some();
         if cx.peers.is_link_up(peer) && is_due {
             cx.output.send(peer, PeerMessage::Profile(cx.peers.own_profile.clone()));
@@ -153,16 +144,16 @@ impl Links {
     }
 }
 
-/// Returns whether a seed in the settings leads to the logged address of another member. Looks names up if needed.
+/// Returns whether a configured seed leads to the address of another member in the Raft configuration. Requests DNS lookups if needed.
 ///
-/// The addresses from `MemberUpdate` do not count, because copies may have given them to each other.
+/// Addresses set by `MemberUpdate` do not count, because a group of copies may have set them for each other.
 fn has_member_as_seed<R>(cx: &mut Scope<'_, R>) -> bool {
     let own = &cx.config.gossip.identity;
     let seeds = &cx.config.settings.start_join_addrs;
     let others = cx.raft.configuration().members.iter().filter(|(id, _)| **id != own.id);
     let logged = others.map(|(_, member)| &member.peer_addr);
 
-    // This server may have taken the address of another member.
+    // Ignore a seed that is this server's own address, because it may have taken over the address of another member.
     let book = &mut cx.peers.addresses;
     let is_member = |seed: &String| {
         !book.are_same(seed, &own.peer_addr) && logged.clone().any(|addr| book.are_same(seed, addr))
@@ -177,8 +168,7 @@ fn has_member_as_seed<R>(cx: &mut Scope<'_, R>) -> bool {
 
 /// Returns whether a member is dialed at the address from `MemberUpdate`, rather than the one that it advertises.
 ///
-/// The update must not cut off a member that still answers at its old address. But one that has moved with its
-/// old flags refutes each suspicion, so it may never count as dead.
+/// The update must not cut off a member that still responds at its old address. But a member that has moved with its old flags refutes every gossip suspicion and may never count as dead, so a suspicion is enough to switch while no link is up.
 fn dials_updated(updated: &str, state: Option<State>, connected_addr: Option<&str>) -> bool {
     match connected_addr {
         Some(addr) => addr == updated || !state.is_some_and(State::is_live),

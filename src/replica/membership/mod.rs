@@ -1,31 +1,30 @@
-//! Owns the life cycle of a running server: it finds or bootstraps a cluster, decides on the members, and leaves.
+//! Manages the cluster membership of a running server: it finds or bootstraps a cluster, decides on membership changes as the leader, and leaves.
 //!
 //! ```text
 //!   empty, former member ──┐                                  ┌──> stopping     stays a member
 //!                          ├──> searching ──> member ─────────┼──> removed      quarantines its data; rejoins after a timeout
-//!   restored ──────────────┘        ^       learner <─> voter └──> superseded   keeps its data, fenced
+//!   restored ──────────────┘        ^       learner <─> voter └──> fenced       keeps its data, and stops
 //!                                   |          |
 //!                                   +──────────+  without any data, once its cluster is lost
 //! ```
 //!
-//! `startup` decides in which state a server begins. A member may also be healing: it keeps its damaged files until
-//! it has a new copy. Raft knows whether a member votes.
+//! `startup` decides in which state a server begins. A member may also be healing: it keeps its corrupt files until it has a new copy of the data. Whether a member votes is part of the Raft configuration.
 //!
 //! | file | what it does |
 //! |---|---|
-//! | `scope` | defines the inputs from the replica, and the effects on it |
-//! | `lifecycle`, `search` | hold the state, and exchange it with other servers |
-//! | `joining`, `newcomer`, `blank` | decide whether a server bootstraps, joins or waits, and when it gives a cluster up |
-//! | `discovery`, `poll` | keep the seeds and their answers |
-//! | `founding`, `electorate`, `copy` | let several servers agree on a new cluster |
-//! | `policy`, `admission`, `view`, `standby` | choose the leader's next change of the members |
-//! | `expectation` | keeps unknown servers out while access control is on |
-//! | `seating`, `healing`, `departure` | take the requests of etcd's tools, of damaged servers and of operators |
-//! | `priority` | moves leadership to the preferred voter |
-//! | `reminder` | logs the reasons for a wait |
-//! | `links` | chooses the peers to dial |
-//! | `recovery` | decides whether `mokv recover` may force a new cluster |
-//! | `succession`, `neighbours` | fence a replaced cluster, and report other clusters |
+//! | `scope.rs` | defines the inputs from the replica, and the effects on it |
+//! | `lifecycle.rs`, `search.rs` | hold the progress towards membership, and exchange it with other servers |
+//! | `joining.rs`, `newcomer.rs`, `blank.rs` | decide whether a server bootstraps, joins or waits, and when it abandons a lost cluster |
+//! | `discovery.rs`, `poll.rs` | track the seeds and their responses |
+//! | `founding.rs`, `electorate.rs`, `copy.rs` | let several servers agree on a new cluster |
+//! | `policy.rs`, `admission.rs`, `view.rs`, `standby.rs` | choose the leader's next membership change |
+//! | `expectation.rs` | keeps unknown servers out while access control is on |
+//! | `seating.rs`, `healing.rs`, `departure.rs` | handle requests of etcd's member API, of servers with corrupt data, and of operators |
+//! | `priority.rs` | moves leadership to the preferred voter |
+//! | `reminder.rs` | logs why a server or a membership change has to wait |
+//! | `links.rs` | chooses the peers to dial |
+//! | `recovery.rs` | decides whether `mokv recover` may force a new cluster |
+//! | `succession.rs`, `neighbours.rs` | fence the members of a replaced cluster, and report members of other clusters |
 
 pub(super) mod admission;
 mod blank;
@@ -81,7 +80,7 @@ use scope::Scope;
 use seating::Seating;
 use succession::{Succession, explain, explain_reply, fences};
 
-/// The parts of the life cycle. Each keeps its fields private; this type has the work that needs several.
+/// All membership state of one server. Each component keeps its fields private; this type has the operations that involve several components.
 #[derive(Debug)]
 pub(crate) struct Membership {
     pub(super) lifecycle: Lifecycle,
@@ -90,20 +89,21 @@ pub(crate) struct Membership {
     pub(super) departures: Departures,
     pub(super) succession: Succession,
     pub(super) neighbours: Neighbours,
-    /// The node ids of the servers that this leader refuses, because it does not expect them.
+    /// On the leader: the node ids of the servers that may not join, because access control is on and they are not expected.
     pub(super) unexpected: Vec<u64>,
     priorities: Priorities,
-    /// The questions for `mokv recover`, while it waits for a plan.
+    /// The poll of the other members for `mokv recover`, while that command waits for a plan.
     survey: Option<Survey>,
+    /// On the leader: logs the conditions that block a membership change.
     obstacles: Obstacles,
-    /// The obstacle to the role in this server's settings.
+    /// Logs why this server does not have the role, voter or non-voter, that its settings ask for.
     own_obstacle: Obstacles,
-    /// The log has yet to say why `bootstrap` needs seeds, once the cluster has grown.
+    /// This server has `bootstrap` and no seeds. Once the cluster has other members, it logs one warning that the setting needs seeds.
     owes_bootstrap_warning: bool,
 }
 
 impl Membership {
-    /// Continues from the recovered ballots and log.
+    /// Resumes from the Paxos acceptor state and the Raft log that were recovered from disk.
     pub(super) fn new(
         config: &Config,
         acceptor: &Acceptor,
@@ -124,14 +124,14 @@ impl Membership {
             survey: None,
             obstacles: Obstacles::default(),
             own_obstacle: Obstacles::default(),
-            // Tools that confirm joins, such as kubeadm, leave the settings of their first member alone.
+            // Skip the warning with `confirm-joins`. Tools that run with it, such as kubeadm, never change the settings of their first member.
             owes_bootstrap_warning: config.bootstrap() == Bootstrap::Alone
                 && !has_seeds
                 && !config.settings.membership.confirm_joins,
         }
     }
 
-    /// Runs the timers.
+    /// Runs the periodic work of all membership components.
     pub(super) fn advance<R>(&mut self, cx: &mut Scope<'_, R>) {
         self.resolve_seeds(cx);
         self.survey.take_if(|survey| survey.is_abandoned(cx.now_ms));
@@ -139,7 +139,7 @@ impl Membership {
             self.lifecycle.advance(cx);
         }
 
-        // A stopping leader begins its transfer first, so that it begins no change of the members.
+        // This runs before `change_members`, so that a stopping leader begins its leadership transfer instead of a membership change.
         self.departures.advance(cx);
         if self.links == Links::Displaced && cx.lacks_majority {
             self.departures.ask_if_removed(self.lifecycle.describe(cx), cx);
@@ -163,7 +163,7 @@ impl Membership {
         }
     }
 
-    /// Asks the driver for the addresses of the seeds and the members, if that is due.
+    /// Asks the driver to resolve the addresses of the seeds and the members, if that is due.
     fn resolve_seeds<R>(&mut self, cx: &mut Scope<'_, R>) {
         if !self.lifecycle.resolves_seeds(cx.gossip, cx.raft, cx.now_ms) {
             return;
@@ -174,7 +174,7 @@ impl Membership {
         cx.output.push(Action::ResolveSeeds { members });
     }
 
-    /// Proposes the next change of the members or of the leader, if this server leads and one is due.
+    /// On the leader, proposes the next membership change or starts a leadership transfer, if one is due.
     fn change_members<R>(&mut self, cx: &mut Scope<'_, R>) {
         if !cx.is_leader() {
             return self.unexpected.clear();
@@ -184,6 +184,7 @@ impl Membership {
         let is_free = !status.has_pending_change;
         let view = if is_free { cx.view(&status, self.departures.leaving()) } else { None };
         let Some(view) = view else { return };
+
         let mut obstacles = view.obstacles();
         obstacles.extend(cx.peers.small_non_voter(view.configuration, cx.config.max_memory_bytes));
         let compared = view.compared_addrs();
@@ -198,11 +199,12 @@ impl Membership {
         {
             cx.output.event(Event::Preferred { successor });
         }
+
         self.obstacles.update(obstacles, cx.output, cx.now_ms);
         cx.peers.addresses.want(compared, cx.now_ms);
     }
 
-    /// Notes that the id of a cluster is durable, with its `first` entry if this server is a founder.
+    /// Completes the entry into `cluster`, once its id is durable. `first` is the first log entry, if this server is an initial member.
     pub(super) fn entered<R>(
         &mut self,
         cluster: ClusterId,
@@ -213,7 +215,7 @@ impl Membership {
         self.links.refresh(cx);
     }
 
-    /// Asks the leader for a transfer that priorities will not undo. Returns that leader.
+    /// Asks the leader to transfer leadership on an operator's request, and suspends leader priorities so that they do not undo the transfer. Returns the current leader.
     pub(super) fn request_transfer<R>(
         &mut self,
         to: Option<NodeId>,
@@ -226,7 +228,7 @@ impl Membership {
         Ok(leader)
     }
 
-    /// Handles a peer's message about the members.
+    /// Handles a peer's message about membership or a leadership transfer.
     pub(super) fn message<R>(&mut self, from: NodeId, message: PeerMessage, cx: &mut Scope<'_, R>) {
         let leads = |term| {
             cx.is_leader() && cx.leadership.term == term && cx.raft.configuration().contains(from)
@@ -240,7 +242,7 @@ impl Membership {
             PeerMessage::TimedOut => departures.removal_received(from, Removal::TimedOut, cx),
             PeerMessage::Replaced => departures.removal_received(from, Removal::Replaced, cx),
             PeerMessage::Change(change) => self.seating.received(from, change, departures, cx),
-            // If a forwarded request is refused, it times out at the follower.
+            // The leader sends no response to a forwarded request. If it rejects the request, the request times out at the follower.
             PeerMessage::Remove { term, id, is_forced } if leads(term) => {
                 _ = departures.remove(id, is_forced, cx)
             }
@@ -252,7 +254,7 @@ impl Membership {
         }
     }
 
-    /// Returns the reply to a server that asks for this one's state.
+    /// Handles another server's state request, and returns the response.
     pub(super) fn asked<R>(&mut self, request: &StateRequest, cx: &mut Scope<'_, R>) -> StateReply {
         self.links.asked(request, cx);
         self.neighbours.forget_replaced_by(&request.from);
@@ -260,11 +262,12 @@ impl Membership {
         StateReply { has_removed_requester, ..self.lifecycle.asked(request, cx) }
     }
 
-    /// Handles the reply of the server at `from`.
+    /// Handles the response of the server at `from` to a state request. Fences this server if the response shows that its cluster was replaced.
     pub(super) fn answered<R>(&mut self, from: &str, reply: StateReply, cx: &mut Scope<'_, R>) {
         if reply.has_removed_requester {
             self.departures.report_removal(cx);
         }
+
         if let Some(cluster) = cx.cluster {
             let expected = cx.peers.linked_at(from);
             if fences(&reply.from, cluster, cx.raft) {
@@ -275,13 +278,14 @@ impl Membership {
                 cx.output.event(warning);
             }
         }
+
         if let Some(survey) = &mut self.survey {
             survey.answered(from, Some(&reply.from));
         }
         self.lifecycle.answered(from, reply, cx);
     }
 
-    /// Notes that an exchange with the server at `from` has failed.
+    /// Records that a state request to the server at `from` has failed.
     pub(super) fn unanswered(&mut self, from: &str) {
         if let Some(survey) = &mut self.survey {
             survey.answered(from, None);
@@ -289,7 +293,7 @@ impl Membership {
         self.lifecycle.unanswered(from);
     }
 
-    /// Begins or continues to ask the peers whether this member may be recovered. Returns the verdict once it is due.
+    /// Starts or continues polling the peers to check whether `mokv recover` may force a new cluster from this member. Returns `None` until the poll has ended.
     pub(super) fn plan_recovery<R>(
         &mut self,
         cx: &mut Scope<'_, R>,
@@ -300,7 +304,7 @@ impl Membership {
         Some(verdict)
     }
 
-    /// Asks the server at the address of a member that takes no link. It may be empty, or in another cluster.
+    /// Handles a failed dial of the member `peer` by sending a state request to its address. The server there may be empty, or belong to another cluster.
     pub(super) fn dial_failed<R>(&mut self, peer: NodeId, cx: &mut Scope<'_, R>) {
         self.succession.dialed(peer, cx.raft);
         if let Some(member) = cx.raft.configuration().members.get(&peer)
@@ -310,7 +314,7 @@ impl Membership {
         }
     }
 
-    /// Notes that a member of another cluster wants a link to this address.
+    /// Handles a dial from a member of another cluster, and logs a warning if one is due.
     pub(super) fn foreign_dial<R>(&mut self, dial: ForeignDial, cx: &mut Scope<'_, R>) {
         self.lifecycle.dialed(dial.cluster);
         let roster = &cx.raft.configuration().roster;
@@ -319,7 +323,7 @@ impl Membership {
         }
     }
 
-    /// Stops this server, because the server at the address of `peer` has succeeded its cluster.
+    /// Handles a handshake response in which the server at the address of `peer` reports a forced recovery. Fences this server if that recovery has replaced its cluster.
     pub(super) fn superseded<R>(
         &mut self,
         peer: NodeId,
@@ -338,20 +342,20 @@ impl Membership {
 
     fn fence<R>(&mut self, cause: &str, cx: &mut Scope<'_, R>) {
         if !self.departures.has_left() && self.succession.supersede(cx.raft) {
-            // Messages and writes that wait would acknowledge something.
+            // Put the shutdown before all queued actions. Queued messages and writes could otherwise acknowledge something in the replaced cluster.
             let text = format!("{cause}. {SUPERSEDED_REMEDY}");
             cx.output.push_first(Action::End(Ending::Superseded(text)));
         }
     }
 
-    /// Returns whether a tool's change is committed, or the last request for it was refused.
+    /// Returns the outcome of a request of etcd's member API: `Ok` once the change is committed, an error if the leader rejected the latest attempt, or `None` while it is pending.
     pub(super) fn outcome_of(
         &self,
         change: &MemberChange,
         local: NodeId,
         applied: &Configuration,
     ) -> Option<Result<(), ChangeRefusal>> {
-        // The notice of this server's removal may overtake the commit.
+        // If this server is the one being removed, the leader's removal notice may arrive before the entry is applied here. That counts as success too.
         let is_own = applied.roster.member_id(local) == change.id
             || applied.removed.contains(&NodeId(change.id));
         let has_left = self.departures.has_left() && is_own;
@@ -361,7 +365,7 @@ impl Membership {
         self.seating.refusal_of(change).map(Err)
     }
 
-    /// Returns what the usual advice for `reason` leaves out for this server.
+    /// Returns a note to add to the standard advice for the not-ready `reason`, if this server's situation needs one.
     pub(super) fn caveat(&self, reason: Unready, config: &Config, peers: &Peers) -> Option<Caveat> {
         let is_apart = self.links == Links::Displaced
             && config.start.presence != Presence::Foreign
@@ -379,7 +383,7 @@ impl Membership {
     }
 }
 
-/// Returns the reason why a member does not have the role that its settings ask for, unless that ends by itself.
+/// Returns why a member does not have the role, voter or non-voter, that its settings ask for. Returns `None` if it has that role, or will get it without an operator.
 pub(super) fn role_caveat(configuration: &Configuration, config: &Config) -> Option<Caveat> {
     let Configuration { voters, roster, .. } = configuration;
     if config.settings.non_voter {

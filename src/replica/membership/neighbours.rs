@@ -1,6 +1,6 @@
-//! Tracks the members of other clusters that answer at the address of a seed or a member, or that dial this server.
+//! Tracks *foreign members*: members of other clusters that respond at the address of a seed or a member, or that dial this server.
 //!
-//! No server can know which of two clusters has the data that counts. So both go on, and report each other.
+//! A server cannot determine which of two clusters has the authoritative data. So both clusters keep running, and each reports the other to the operator.
 
 use std::collections::BTreeMap;
 
@@ -9,34 +9,35 @@ use crate::replica::action::Event;
 use crate::replica::config::MAX_MEMBERS;
 use crate::types::{ClusterId, ForeignDial, NodeId, Roster, ServerInfo};
 
-/// A neighbour that answers is forgotten after this time without an answer. A member asks at least every 10 s.
+/// A foreign member is forgotten after this time without a response. Members poll their seeds at least every 10 s.
 const SILENCE_MS: u64 = 25_000;
-/// It is lasting after this time. Pods swap addresses, and their DNS records live this long.
+/// A foreign member counts as lasting once it has responded for this long. Shorter contact can be harmless: pods swap addresses, and their DNS records are cached for this long.
 const LASTING_MS: u64 = 30_000;
-/// A former member that dials for this long has not stopped.
+/// A member of a replaced cluster should stop after its first dial. If it keeps dialing for this long, it is reported.
 const STOP_MS: u64 = 2_000;
 const MAX_NEIGHBOURS: usize = 3 * MAX_MEMBERS;
 
-/// The neighbours of a member.
+/// The members of other clusters that this server has recently been in contact with.
 #[derive(Debug, Default)]
 pub(crate) struct Neighbours(BTreeMap<(Sighting, NodeId), Neighbour>);
 
-/// The way in which a neighbour shows.
+/// How this server came into contact with a member of another cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Sighting {
+    /// The foreign member has responded to a state request.
     Answer,
-    /// It dials every second, as a member of a cluster from which this one was forced.
+    /// The foreign member dials this server, once per second. It belongs to a cluster that this server's cluster has replaced by a forced recovery.
     Dial,
 }
 
 /// A member of another cluster.
 #[derive(Debug, Default)]
 pub struct Neighbour {
-    /// Its name, if it has answered.
+    /// Its name, or empty if it has only dialed this server.
     pub name: String,
-    /// Its `host:port` for peers, or else the host from which it dials.
+    /// Its `host:port` for peers, or only its host if it has only dialed this server.
     pub addr: String,
-    /// The member at whose address it has answered, and its own cluster, if that has begun with a backup.
+    /// Set if the foreign member's cluster was restored from a backup: the member of this cluster at whose address it responded, and the id of the restored cluster.
     restored_over: Option<(NodeId, ClusterId)>,
     first_ms: u64,
     last_ms: u64,
@@ -50,7 +51,7 @@ impl Sighting {
 }
 
 impl Neighbour {
-    /// Returns whether it has answered for longer than a change of addresses takes.
+    /// Returns whether this foreign member has responded for so long that stale DNS records cannot explain it.
     #[must_use]
     pub fn is_lasting(&self) -> bool {
         self.has_lasted(LASTING_MS)
@@ -60,7 +61,7 @@ impl Neighbour {
         self.last_ms >= self.first_ms + duration_ms
     }
 
-    /// Returns true once per interval.
+    /// Returns whether a warning about this foreign member is due, and if so schedules the next one.
     fn take_warning(&mut self) -> bool {
         let is_due = self.last_ms >= self.warn_at_ms;
         if is_due {
@@ -71,7 +72,7 @@ impl Neighbour {
 }
 
 impl Neighbours {
-    /// Notes an answer to a member of the cluster `own`, which `expected` a member there. Returns a warning if one is due.
+    /// Records a response from `server` if it has data of a cluster other than `own`. `expected` is the member that should be at that address. Returns a warning if one is due.
     pub(super) fn answered(
         &mut self,
         server: &ServerInfo,
@@ -97,12 +98,12 @@ impl Neighbours {
         })
     }
 
-    /// Forgets the neighbour whose address a server has taken, such as a former member that has rejoined.
+    /// Forgets any foreign member whose address now belongs to `server`, as when a member of the old cluster has rejoined under a new id.
     pub(super) fn forget_replaced_by(&mut self, server: &ServerInfo) {
         self.0.retain(|(_, id), known| *id == server.id || known.addr != server.peer_addr);
     }
 
-    /// Notes a dial from another cluster. Returns a warning if one is due.
+    /// Records a dial from a cluster that this cluster has replaced, and ignores other dials. Returns a warning if one is due.
     pub(super) fn dialed(
         &mut self,
         dial: ForeignDial,
@@ -115,7 +116,7 @@ impl Neighbours {
         is_due.then_some(Event::FormerMember { id: dial.from, host: dial.host })
     }
 
-    /// Renews or adds an entry, unless the table is full.
+    /// Refreshes or adds the record of a foreign member. Returns `None` if the table is full.
     fn see(
         &mut self,
         sighting: Sighting,
@@ -144,19 +145,19 @@ impl Neighbours {
         })
     }
 
-    /// Returns the neighbours that answer.
+    /// Returns the foreign members that have responded recently.
     pub(crate) fn answering(&self, now_ms: u64) -> impl Iterator<Item = &Neighbour> {
         self.current(Sighting::Answer, now_ms).map(|(_, neighbour)| neighbour)
     }
 
-    /// Returns the former members that keep dialing this server, with their hosts.
+    /// Returns the members of a replaced cluster that keep dialing this server, with their hosts.
     pub(crate) fn former_members(&self, now_ms: u64) -> impl Iterator<Item = (NodeId, &str)> {
         let running =
             self.current(Sighting::Dial, now_ms).filter(|(_, dialer)| dialer.has_lasted(STOP_MS));
         running.map(|(id, dialer)| (id, &*dialer.addr))
     }
 
-    /// Returns the members at whose addresses a restored cluster keeps answering. Each failed dial asks there.
+    /// Returns the members whose addresses a restored cluster has taken over, each with the id of that cluster. Every failed dial sends a state request to the address, which keeps this current.
     pub(crate) fn taken_addresses(&self, now_ms: u64) -> BTreeMap<NodeId, ClusterId> {
         let is_steady = |neighbour: &&Neighbour| {
             neighbour.has_lasted(PATIENCE_MS) && now_ms < neighbour.last_ms + PATIENCE_MS

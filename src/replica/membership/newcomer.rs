@@ -1,27 +1,24 @@
-//! Judges the clusters that a server without data meets, for the table in `joining`.
+//! Checks whether a server without data may join a cluster that it has come into contact with. The [join decision](super::joining) uses the result.
 //!
-//! Members state their list in each request and reply. With `confirm-joins`, the server compares it with its own:
+//! Members include their member list in each state request and response. With `confirm-joins`, the server compares that list with its own initial member list:
 //!
 //! | the cluster | the server |
 //! |---|---|
 //! | has a member or a reservation at the server's address | may join |
 //! | has no member with its name, and only voters that the server lists, as when a chart scales | may join |
 //! | the same, but a minority of the voters has another address than the list has for their names | may join |
-//! | states no list, since that member has no entry yet | may join |
+//! | sends no list, because that member has no log entry yet | may join |
 //! | has a majority of voters that the server lists, or may list once all names are resolved | waits for `MemberAdd` |
-//! | is any other | treats that seed as silent |
+//! | is any other | treats that seed as unreachable |
 //!
-//! A voter is listed if the list has its name with its address, in any spelling, or with an address at which it
-//! has answered. A server with another `cluster-name` always counts as silent.
+//! A voter is *listed* if the server's list has its name with its address, in any spelling, or with an address at which it has responded. A server with a different `cluster-name` is always treated as unreachable.
 //!
-//! A server reads its list once, and a voter may move afterwards. The voters that have stayed then identify the cluster,
-//! and gossip brings the new address. They must be a majority: names such as `etcd-1` are common, so one match may be a
-//! member of another cluster that has taken over an address.
+//! A server reads its list once, and a voter may move afterwards. The voters that have not moved then identify the cluster, and gossip supplies the new address. They must be a majority: names such as `etcd-1` are common, so a single match may be a member of another cluster that has taken over an address.
 //!
 //! An initial member that has never started has only a reservation. Its name counts as free, so that it can
 //! still join from another address.
 //!
-//! Gossip has neither lists nor names, so a server that depends on them gossips only once it has a cluster.
+//! Gossip messages carry neither member lists nor cluster names. So a server that depends on these checks does not gossip until it has a cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -33,53 +30,55 @@ use crate::types::{
     ClusterId, ListedMember, MemberState, Seat, ServerInfo, StateRequest, addresses,
 };
 
-/// The time for which a server without seeds listens before it founds a cluster. Members dial and ask every second.
+/// How long a server without seeds listens for an existing cluster before it bootstraps one. Members dial and poll a missing peer every second.
 pub(crate) const LISTEN_MS: u64 = 2_000;
-/// The longest time for which it listens after a cluster has dialed it. That cluster then asks at its address.
+/// How long a server without seeds listens for an existing cluster once a cluster has dialed it. A state request from that cluster should follow the dial.
 const CALL_MS: u64 = 15_000;
 
-/// The settings of a server without data, and the clusters that it has met.
+/// Checks which clusters a server without data may join, based on its settings and on the requests and responses that it has received.
 #[derive(Debug, Default)]
 pub(super) struct Newcomer {
     own: ListedMember,
     cluster_name: String,
-    /// The other servers of its list.
+    /// The other servers in this server's initial member list.
     listed: Vec<Seat>,
     confirm_joins: bool,
     bootstraps_alone: bool,
-    /// Other machines can dial it.
+    /// This server's peer address is not a loopback address, so other machines can dial it.
     is_reachable: bool,
-    /// The time of its first step, when members can reach it.
+    /// The time of the first tick, from which members can reach this server.
     began_ms: Option<u64>,
-    /// The last answer of each seed, by address, and the reason why it counts as silent.
+    /// The last response of each seed, by address, and the reason why it is ignored, if it is.
     met: BTreeMap<String, (ServerInfo, Option<Mismatch>)>,
-    /// The clusters that have dialed a link to its address. They do that only for members.
+    /// The clusters that have dialed a peer link to this server's address. A cluster dials only its members, so each of them expects a server here.
     dialers: BTreeSet<ClusterId>,
-    /// The last member whose request invites this server, and the time of that.
+    /// The last member whose request invited this server to join its cluster, and the time of that request.
     caller: Option<(ServerInfo, u64)>,
-    /// This never expires, because the cluster may only be restarting.
+    /// An existing cluster's claim on this server's address, which prevents a bootstrap. It never expires, because a cluster that stops making contact may only be restarting.
     claim: Option<AddressClaim>,
-    /// The hash of the backup of the last restored server that has asked.
+    /// The backup hash of the last restored server that sent a request.
     restored_origin: Option<u64>,
 }
 
-/// The reason why a server may not join a cluster, gravest first.
+/// The reason why a server may not join a cluster, most important first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Mismatch {
-    /// The server means this cluster, which does not expect it.
+    /// This is the cluster that the server is configured to join, but the cluster does not expect the server.
     Unlisted,
+    /// The cluster has a different `cluster-name`.
     OtherName,
+    /// The cluster's voters do not match the server's initial member list.
     Stranger,
 }
 
-/// The interest of clusters in the address of a server that would bootstrap without seeds.
+/// Evidence that an existing cluster uses the address of a server that would otherwise bootstrap without seeds.
 #[derive(Clone, Debug)]
 pub(super) enum AddressClaim {
-    /// It has not listened for long enough to know.
+    /// The server has not listened for long enough to rule out such a cluster.
     Unknown,
-    /// The member with this name has it as a seed.
+    /// The member with this name uses the server's address as a seed.
     SeedOf(String),
-    /// The cluster of the member with this name has listed it.
+    /// The cluster of the member with this name has the server in its member list.
     ListedBy(String),
 }
 
@@ -88,7 +87,7 @@ impl Newcomer {
         let identity = &config.gossip.identity;
         let is_empty = config.start.restored.is_none();
         let is_reachable = !is_local(&identity.peer_addr);
-        // Any machine may have a further URL on loopback.
+        // Ignore extra loopback URLs of a server that other machines can reach. Any machine may have such a URL, so it does not identify this server.
         let further = addresses(&config.peer_urls).filter(|it| !is_reachable || !is_local(it));
         let addrs = further.chain([identity.peer_addr.clone()]).collect();
         Newcomer {
@@ -104,12 +103,12 @@ impl Newcomer {
         }
     }
 
-    /// Returns whether this server gossips only once it has a cluster.
+    /// Returns whether this server must not gossip until it has a cluster, because it depends on member lists or cluster names, which gossip does not carry.
     pub(super) fn is_quiet(&self, discovery: &Discovery) -> bool {
         self.needs_listing(discovery) || !self.cluster_name.is_empty()
     }
 
-    /// Returns whether a request invites this server only if the sender lists it.
+    /// Returns whether a member's request counts as an invitation only if its member list contains this server.
     fn needs_listing(&self, discovery: &Discovery) -> bool {
         self.confirm_joins || self.is_lone_founder(discovery)
     }
@@ -118,7 +117,7 @@ impl Newcomer {
         self.bootstraps_alone && !discovery.has_seeds()
     }
 
-    /// Forgets the servers that are no seeds, and a caller that is gone.
+    /// Forgets the responses from addresses that are no longer seeds, and an inviting member that has timed out or been replaced.
     pub(super) fn tick(&mut self, discovery: &Discovery, now_ms: u64) {
         self.began_ms.get_or_insert(now_ms);
         self.met.retain(|addr, _| discovery.others().any(|seed| seed == addr));
@@ -127,14 +126,14 @@ impl Newcomer {
         });
     }
 
-    /// Notes that a member of `cluster` wants a link to this address.
+    /// Records that a member of `cluster` has dialed a peer link to this server's address.
     pub(super) fn dialed(&mut self, cluster: ClusterId) {
         if self.dialers.len() < MAX_MEMBERS {
             self.dialers.insert(cluster);
         }
     }
 
-    /// Notes the request of another server.
+    /// Records another server's state request. A request from a member may claim this server's address, or invite this server to join.
     pub(super) fn asked(
         &mut self,
         request: &StateRequest,
@@ -161,17 +160,16 @@ impl Newcomer {
             }
         }
 
-        // A restore that has asked for this server may have begun without it.
+        // A restored server that contacted this server earlier may have bootstrapped without it. That cluster's invitation counts even though it does not list this server.
         let is_awaited_restore = !self.confirm_joins && self.restored_origin == Some(member.origin);
         let is_invited = is_listed || is_awaited_restore || !self.needs_listing(discovery);
-        // A member that is cut off must not hide one that has a leader.
+        // An inviter without a leader may be partitioned from its cluster, so it must not replace an inviter that has a leader.
         if is_invited && (member.has_leader || !self.caller().is_some_and(ServerInfo::has_leader)) {
             self.caller = Some((sender.clone(), now_ms));
         }
     }
 
-    /// Returns whether a cluster has this server's name at its address. A member without an entry states no
-    /// list, so only the dials of its cluster tell.
+    /// Returns whether the cluster of `member` lists this server's name at this server's address. A member without a log entry sends no list; then a dial from its cluster counts instead.
     fn is_listed_by(&self, member: &MemberState, book: &AddressBook) -> bool {
         if member.members.is_empty() {
             return self.dialers.contains(&member.cluster);
@@ -179,12 +177,12 @@ impl Newcomer {
         member.members.iter().any(|listed| listed.name == self.own.name && self.is_at(listed, book))
     }
 
-    /// Returns the member that has last invited this server.
+    /// Returns the member that most recently invited this server to join.
     pub(super) fn caller(&self) -> Option<&ServerInfo> {
         self.caller.as_ref().map(|(caller, _)| caller)
     }
 
-    /// Returns the claim on this server's address, if it would bootstrap without seeds.
+    /// Returns any existing cluster's claim on this server's address. Returns `None` unless this server would bootstrap without seeds.
     pub(super) fn claim(&self, discovery: &Discovery, now_ms: u64) -> Option<AddressClaim> {
         if !self.is_lone_founder(discovery) {
             return None;
@@ -196,7 +194,7 @@ impl Newcomer {
         self.claim.clone().or(is_listening.then_some(AddressClaim::Unknown))
     }
 
-    /// Judges the answer of the server at `from`. Returns false if it must count as silent.
+    /// Records and checks the response of the server at `from`. Returns false if this server may not join it, in which case the caller treats it as unreachable.
     pub(super) fn accepts(
         &mut self,
         from: &str,
@@ -204,7 +202,7 @@ impl Newcomer {
         book: &mut AddressBook,
         now_ms: u64,
     ) -> bool {
-        // The answer itself may show that its sender is listed.
+        // Record the response before the check, because the address that it came from may prove that the sender is in this server's list.
         self.met.insert(from.to_owned(), (server.clone(), None));
         let mismatch = match server.as_member() {
             _ if !server.matches(&self.cluster_name) => Mismatch::OtherName,
@@ -219,7 +217,7 @@ impl Newcomer {
         false
     }
 
-    /// Returns the gravest mismatch with a seed, and the name of that seed.
+    /// Returns the most important reason why a seed is ignored, and the name of that seed.
     pub(super) fn mismatch(&self) -> Option<(Mismatch, String)> {
         self.met
             .values()
@@ -227,19 +225,20 @@ impl Newcomer {
             .min()
     }
 
-    /// Returns the addresses of this server's list, and those of a cluster's.
+    /// Returns the addresses to resolve in order to compare this server's initial member list with a cluster's `members`.
     fn compared_addrs<'a>(&'a self, members: &'a [ListedMember]) -> impl Iterator<Item = String> {
         let stated = members.iter().chain([&self.own]).flat_map(|member| member.addrs.clone());
         self.listed.iter().flat_map(Seat::addrs).chain(stated)
     }
 
+    /// Compares a cluster's member list with this server's initial member list. Returns `None` if this server may join.
     fn judge(
         &self,
         MemberState { cluster, members, .. }: &MemberState,
         book: &AddressBook,
     ) -> Option<Mismatch> {
         let voters = Vec::from_iter(members.iter().filter(|member| member.is_voter));
-        // The leader gives a reservation to the server with its name.
+        // A reservation with this server's name does not make the name taken, because the leader assigns it to this server.
         let is_name_free =
             members.iter().all(|member| member.is_reservation || member.name != self.own.name);
         let names_all = voters.iter().all(|voter| self.addrs_of(&voter.name).next().is_some());
@@ -249,7 +248,7 @@ impl Newcomer {
             return None;
         }
 
-        // A difference in spelling may delay a join, but must never permit a second cluster.
+        // Different spellings of an address may delay a join, but must never allow a second cluster. So while a lookup is pending or has failed, assume that the addresses match.
         let is_pending = self.compared_addrs(members).any(|addr| book.is_pending(&addr));
         let may_be_listed = voters.iter().filter(|voter| {
             self.lists(voter, *cluster, book)
@@ -259,7 +258,7 @@ impl Newcomer {
         Some(if is_meant { Mismatch::Unlisted } else { Mismatch::Stranger })
     }
 
-    /// Returns whether this server's list has a voter of `cluster`.
+    /// Returns whether this server's initial member list contains `voter`, by name and address.
     fn lists(&self, voter: &ListedMember, cluster: ClusterId, book: &AddressBook) -> bool {
         let answers = self
             .met
@@ -269,7 +268,7 @@ impl Newcomer {
         known.any(|addr| self.addrs_of(&voter.name).any(|listed| book.are_same(&listed, addr)))
     }
 
-    /// Returns the addresses that this server's list has for a name.
+    /// Returns the addresses that this server's initial member list has for `name`.
     fn addrs_of(&self, name: &str) -> impl Iterator<Item = String> {
         self.listed.iter().filter(move |seat| seat.name == name).flat_map(Seat::addrs)
     }
@@ -279,7 +278,7 @@ impl Newcomer {
     }
 }
 
-/// Returns whether only this machine can reach an address.
+/// Returns whether `addr` is a loopback address or a Unix socket, which only this machine can reach.
 pub(crate) fn is_local(addr: &str) -> bool {
     addr.parse().is_ok_and(|it: SocketAddr| it.ip().is_loopback())
         || addr.starts_with("localhost:")
@@ -293,7 +292,7 @@ mod tests {
     use crate::replica::seeds::Seeds;
     use crate::types::NodeId;
 
-    /// Parses `NAME=HOST` pairs. A name in capitals does not vote, and a reservation ends with `?`.
+    /// Parses `NAME=HOST` pairs. An upper-case name is a learner, and a trailing `?` marks a reservation.
     fn listings(text: &str) -> Vec<ListedMember> {
         let listing = |(name, host): (&str, &str)| ListedMember {
             name: name.trim_end_matches('?').to_lowercase(),
@@ -304,7 +303,7 @@ mod tests {
         text.split(' ').filter_map(|it| it.split_once('=')).map(listing).collect()
     }
 
-    /// Returns the first server of a list.
+    /// Returns the join filter of the first server in `list`.
     fn newcomer(list: &str) -> Newcomer {
         let mut list = listings(list);
         let seat = |listed: ListedMember| Seat {
@@ -320,7 +319,7 @@ mod tests {
         }
     }
 
-    /// Resolves the hosts `v` to `z` as 10.0.0.1 to 10.0.0.5, and `late` as nothing.
+    /// Returns an address book in which the hosts `v` to `z` resolve to 10.0.0.1 to 10.0.0.5, and `late` does not resolve.
     fn book() -> AddressBook {
         let hosts = ('v'..='z')
             .zip(1..)
@@ -330,7 +329,7 @@ mod tests {
         book
     }
 
-    /// Returns the member `a` of cluster 7.
+    /// Returns the member `a` of cluster 7, which reports `members` as its member list.
     fn stating(members: &str) -> ServerInfo {
         let reply = member(2, 7).with_member(|member| member.members = listings(members));
         ServerInfo { name: "a".to_owned(), ..reply.from }

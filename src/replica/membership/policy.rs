@@ -1,4 +1,4 @@
-//! Chooses the change of the members that the leader proposes next. `admission` says which are allowed.
+//! Chooses the membership change that the leader proposes next. `admission` decides which changes are allowed.
 //!
 //! ```text
 //!               gossip: alive, same cluster            caught up, in contact
@@ -9,17 +9,12 @@
 //!                                              +─── leaves, or dead for long ──+──> removed
 //! ```
 //!
-//! Only the leader proposes changes, one at a time. Gossip alone changes nothing, and a server that
-//! restarts or crashes stays a member. The leader notifies a removed server, which quarantines its data, and can
-//! return only as a new one.
+//! Only the leader proposes changes, one at a time. Gossip alone changes nothing, and a server that restarts or crashes stays a member. The leader notifies a removed server, which quarantines its data, and can return only under a new id.
 //!
 //! A new server takes the vote of a dead voter in one joint change. The dead member stays a learner, so it keeps its
 //! data if it only reboots.
 //!
-//! A voter is dead once gossip reports it so, and it has not answered the leader for 10 s. While one is failing but not
-//! yet dead, a new server stays a learner: a fourth voter would raise the majority just when a voter fails. A dead voter
-//! also loses its vote without a replacement, if the voters are an even number and `min-voters` remain, and gets it back
-//! if it returns. With `dead-server-timeout-ms: 0`, as under etcd's flags, it keeps its vote until it is removed.
+//! A voter is dead once gossip reports it as dead and it has not responded to the leader for 10 s. While a voter is failing but not yet dead, a new server stays a learner: a fourth voter would enlarge the quorum just when a voter fails. A dead voter also loses its vote without a replacement if the number of voters is even and `min-voters` remain; it gets the vote back if it returns. With `dead-server-timeout-ms: 0`, as under etcd's flags, a dead voter keeps its vote until it is removed.
 
 use std::collections::BTreeSet;
 
@@ -43,7 +38,7 @@ impl View<'_> {
             .or_else(|| self.publication().filter(is_confirmed))
     }
 
-    /// Returns the changes of present members that are wanted, most urgent first.
+    /// Returns the removals, promotions and demotions that are wanted for current members, most urgent first.
     fn requests_of_members(&self) -> impl Iterator<Item = Request<'static>> {
         let Configuration { members, voters, learners, .. } = self.configuration;
         let leaving = self.leaving.iter().filter(|(id, _)| members.contains_key(id));
@@ -55,7 +50,7 @@ impl View<'_> {
             .filter(|id| self.is_long_dead(**id) && self.standby(**id) == Standby::No);
         let abandoned = learners.iter().filter(|id| self.is_abandoned(**id));
 
-        // With one voter less, an even number needs a smaller quorum, and so survives a further loss.
+        // With an even number of voters, demote a dead one. That lowers the quorum by one, so the cluster survives one more failure.
         let surplus = if voters.len() % 2 == 0 { self.dead_voter() } else { None };
 
         leaves
@@ -65,14 +60,14 @@ impl View<'_> {
             .chain(surplus.into_iter().chain(self.unseated_non_voters()).map(Request::Demote))
     }
 
-    /// Returns the members that have the setting `non-voter`, but not its seat.
+    /// Returns the members that have the setting `non-voter`, but whose member entry is not yet marked as a permanent learner.
     fn unseated_non_voters(&self) -> impl Iterator<Item = NodeId> {
         let Configuration { members, roster, .. } = self.configuration;
         let is_due = |id: &NodeId| self.wants_no_vote(*id) && !roster.holds(*id);
         members.keys().copied().filter(is_due)
     }
 
-    /// Returns whether this leader is a non-voter that a successor could demote.
+    /// Returns whether this leader must transfer leadership because it has the setting `non-voter`. A leader cannot demote itself, so another voter that has caught up must take over first.
     pub(super) fn must_hand_over(&self) -> bool {
         let is_successor = |id: &NodeId| !self.wants_no_vote(*id) && self.caught_up(*id);
         self.unseated_non_voters()
@@ -80,8 +75,7 @@ impl View<'_> {
             && self.configuration.voters.iter().any(is_successor)
     }
 
-    /// Returns the addresses that must be resolved to tell which reservations the new servers take, which of them
-    /// are expected, and which dead non-voters are seeds.
+    /// Returns the addresses that must be resolved to decide which reservations the joining servers take, which of those servers are expected, and which dead non-voters are seeds.
     pub(crate) fn compared_addrs(&self) -> BTreeSet<String> {
         let Configuration { members, roster, .. } = self.configuration;
         let dead = members.iter().filter(|(id, _)| roster.holds(**id) && self.is_long_dead(**id));
@@ -99,7 +93,7 @@ impl View<'_> {
             .collect()
     }
 
-    /// Returns an event for each server that cannot join, vote or change its name, or that delays a move.
+    /// Returns a log event for each server that cannot join, be promoted or change its name, and for each unreachable member that delays an address change.
     pub(crate) fn obstacles(&self) -> Vec<Event> {
         let joins = self.non_members().map(|server| (join(server), server.id, &*server.name));
         let promotions = self.aspirants().map(|id| (Request::Promote(id), id, self.name(id)));
@@ -123,37 +117,39 @@ impl View<'_> {
         self.non_members().filter(is_unexpected).map(|server| server.id).take(MAX_MEMBERS)
     }
 
-    /// Returns whether a learner never started, because the member that it was to replace has returned.
+    /// Returns whether a learner is no longer needed: it has been silent for a long time, and the member that it was to replace has returned.
     fn is_abandoned(&self, id: NodeId) -> bool {
         self.silent_ms(id) >= HEALING_SILENCE_MS
             && self.namesakes(self.name(id), id).any(|old| self.keeps_up(old))
     }
 
-    /// Returns the members that must answer before a moved leader logs new addresses. It and its followers
-    /// may be copies. With their addresses in the log, they would dial the original members after a restart.
+    /// Returns the members that must still respond before a leader that has moved may record new addresses.
+    ///
+    /// The leader and its followers may all be copies of another cluster's data directories. With their addresses in the configuration, they would no longer be restricted, and would dial the original members after a restart.
     fn awaited(&self) -> impl Iterator<Item = NodeId> {
         let Configuration { voters, learners, .. } = self.configuration;
         let is_moving = |id: &NodeId| {
             self.gossip.get(id).is_some_and(|it| self.policy.is_moving(it, self.configuration))
         };
         let may_be_copy = is_moving(&self.local);
-        // A voter at its logged address is no copy. Beside one, a dead learner must not delay a move.
+        // A voter that is still at its recorded address is not a copy. If there is such a voter, a dead learner must not delay the address change.
         let awaits_learners = voters.iter().all(is_moving);
         let members = voters.iter().chain(learners.iter().filter(move |_| awaits_learners));
         members.copied().filter(move |id| may_be_copy && self.located(*id).is_none())
     }
 
-    /// Returns what gossip knows of a member, if that may go into the log.
+    /// Returns the gossip entry of a member, if its address is trusted enough to be recorded in the configuration.
     fn located(&self, id: NodeId) -> Option<&gossip::Member> {
-        // An outdated copy of its directory cannot follow the leader.
+        // With `confirm-moves`, the member must also keep up with the leader. A stale copy of its data directory cannot.
         let is_confirmed = !self.policy.confirm_moves || self.keeps_up(id);
         self.gossip.get(&id).copied().filter(|it| it.state == gossip::State::Alive && is_confirmed)
     }
 
-    /// Logs all new addresses in one entry: a copy that restarted with only its own would dial the originals.
+    /// Returns the change that records the new addresses of all moved members. It must be a single entry: a copy that restarted with only its own new address recorded would dial the original members.
     fn address_change(&self) -> Option<Change> {
         let mut moved = Vec::new();
         let mut names = Vec::new();
+
         for (id, member) in &self.configuration.members {
             let Some(known) = self.located(*id) else { continue };
             let mut current = to_member(known);
@@ -175,14 +171,14 @@ impl View<'_> {
         Some(Change { target, reason })
     }
 
-    /// Returns the name that a member keeps, if it was restarted with the name of another member.
+    /// Returns the old name of a member that has restarted with the name of another member. It keeps the old name in the configuration, so that names stay unique.
     fn kept_name(&self, server: &gossip::Member) -> Option<&String> {
         let name = &self.configuration.members.get(&server.id)?.name;
         let is_taken = || self.namesakes(&server.name, server.id).next().is_some();
         (*name != server.name && is_taken()).then_some(name)
     }
 
-    /// Returns the living servers of this cluster that are no members, and do not leave.
+    /// Returns the live servers that gossip with this cluster's id, but are not members and have not asked to leave.
     fn non_members(&self) -> impl Iterator<Item = &gossip::Member> {
         self.gossip.values().copied().filter(|member| {
             member.state == gossip::State::Alive
@@ -192,7 +188,7 @@ impl View<'_> {
         })
     }
 
-    /// Returns the change that logs the URLs of the members, if some are new.
+    /// Returns the change that records the peer and client URLs of the members, if any differ from those in the configuration.
     fn publication(&self) -> Option<Change> {
         let Configuration { members, roster, .. } = self.configuration;
         let is_new = |node: &NodeId, profile: &Profile| {
@@ -203,6 +199,7 @@ impl View<'_> {
             };
             urls != (&seat.advertised, &seat.client_urls)
         };
+
         let mut target = None;
         for (node, profile) in &self.profiles {
             if members.contains_key(node) && self.keeps_up(*node) && is_new(node, profile) {
@@ -294,7 +291,7 @@ mod tests {
                 since_ms: 0,
             };
             let labels = to_member(&member);
-            // Its URLs follow from its addresses, so it has none to publish.
+            // These URLs are derived from the member's addresses, so the leader has no URL change to propose.
             self.profiles.insert(member.id, derived(&labels, &Profile::default()));
             self.gossip.retain(|known| known.id != member.id);
             self.formats.insert(member.id, Format::LATEST);
@@ -381,7 +378,7 @@ mod tests {
         scene
     }
 
-    /// Returns whether server 4 joins, and whether it is told of a refusal. `seed` and `alias` are at 10.0.0.9.
+    /// Returns whether server 4 may join, and whether it is reported as unexpected. The hosts `seed` and `alias` resolve to 10.0.0.9.
     fn passes(scene: &mut Scene, gate: Gate) -> (bool, bool) {
         let seeds = ["seed:8401".to_owned()];
         let wanted = View { gate, seeds: &seeds, ..scene.view() }.compared_addrs();
@@ -568,7 +565,7 @@ mod tests {
         assert!(scene.view().next_change().is_some_and(|it| removes_4(&it)), "it is no seed");
     }
 
-    /// Returns a full cluster of one voter and dead non-voters, of which lower ids have died earlier. Server 99 waits.
+    /// Returns a full cluster of one voter and dead non-voters, where lower ids died earlier. Server 99 is waiting to join.
     fn full_of_dead_replicas() -> Scene {
         let mut scene = Scene::of_voters(&[1]);
         for id in 2..=MAX_MEMBERS as u64 {
@@ -702,7 +699,7 @@ mod tests {
         assert_eq!((scene.change(), promote(&scene)), (None, None));
     }
 
-    /// Returns voters under the default timeout, of which the last has been dead for this long.
+    /// Returns a cluster of `voters` voters with the default dead-member timeout. The last voter has been dead for `silent_ms`.
     fn with_dead(voters: u64, silent_ms: u64) -> Scene {
         let mut scene = Scene::of_voters(&Vec::from_iter(1..=voters));
         scene.policy.dead_server_timeout_ms = 600_000;
@@ -931,8 +928,7 @@ mod tests {
         assert_eq!(target.members[&NodeId(2)].rpc_addr, "elsewhere:8400");
     }
 
-    /// Returns three voters, of which 3 is dead, the learner 4, which is behind, and the reservation 5.
-    /// A tool has removed 7, and has barred the URLs of 3, 5 and 7.
+    /// Returns a cluster with three voters, of which 3 is dead, the learner 4, which is behind, and the reservation 5. `MemberRemove` has removed 7, and the URLs of 3, 5 and 7 are barred.
     fn mixed_scene() -> Scene {
         let mut scene = Scene::of_voters(&[1, 2, 3]);
         scene.hear_of(3, "n3", gossip::State::Dead);
@@ -953,7 +949,7 @@ mod tests {
         vec![format!("http://{name}:8401")]
     }
 
-    /// Returns the request of a managed server that has sent its URLs.
+    /// Returns the join request of a server that runs with etcd's flags, and has sent its URLs.
     fn join(scene: &mut Scene, id: u64, name: &str) -> Request<'static> {
         let profile = Profile { peer_urls: urls(name), is_managed: true, ..Profile::default() };
         let member = scene.hear_of(id, name, gossip::State::Alive);

@@ -1,11 +1,10 @@
 //! Moves leadership to the voter with the highest `leader-priority`. In elections, that setting only breaks ties.
 //!
 //! ```text
-//!   preferred voter ── Profile: wants leadership ──> leader: waits while it stays caught up, and then transfers
+//!   preferred voter ── peer info: wants leadership ──> leader: waits while it stays caught up, and then transfers
 //! ```
 //!
-//! The wait grows with each recent term of that voter, so one that keeps failing costs few transfers. Any member may
-//! lead next, so each counts those terms, and each hears of an operator's transfer.
+//! The wait grows with each recent term that the preferred voter has led, so a voter that keeps failing causes few transfers. Any member may become the next leader, so every member counts those terms, and every member is notified of an operator's transfer.
 
 use std::collections::BTreeMap;
 
@@ -15,26 +14,26 @@ use crate::raft::Fitness;
 use crate::replica::message::PeerMessage;
 use crate::types::{NodeId, Term};
 
-/// The time for which a preferred voter must stay healthy, by the number of its recent terms.
+/// How long a preferred voter must stay healthy before it gets the leadership, indexed by the number of its recent terms and transfer attempts.
 const PROBATION_MS: [u64; 6] = [30_000, 35_000, 45_000, 90_000, 180_000, 360_000];
-/// Its terms are forgotten once the last one has begun this long ago.
+/// A voter's count of terms and transfer attempts is reset this long after the last one began.
 const MEMORY_MS: u64 = 20 * 60_000;
-/// The time for which the leader that an operator has chosen stays.
+/// How long a leader that an operator has chosen is exempt from priority transfers.
 const PINNED_MS: u64 = 10 * 60_000;
 
-/// The preferred voters, as one member knows them.
+/// The state for moving leadership to voters with a higher `leader-priority`, which are called preferred voters.
 #[derive(Debug, Default)]
 pub(crate) struct Priorities {
-    /// As the leader: the time since when each preferred voter has been healthy.
+    /// On the leader: the time since which each preferred voter has been healthy.
     healthy_ms: BTreeMap<NodeId, u64>,
-    /// The number of recent terms and failed transfers of each, and the time of the last.
+    /// For each preferred voter: the number of its recent terms and failed transfers, and the time of the last one.
     attempts: BTreeMap<NodeId, (usize, u64)>,
-    /// The term in which an operator has last asked for a transfer, and the time of that.
+    /// The term and the time of an operator's last request for a leadership transfer.
     pinned: Option<(Term, u64)>,
 }
 
 impl Priorities {
-    /// Notes an operator's transfer in `term`. The leader tells all peers.
+    /// Records that an operator requested a transfer in `term`, which suspends priority transfers. The leader notifies all peers, because any of them may lead next.
     pub(super) fn pin<R>(&mut self, term: Term, cx: &mut Scope<'_, R>) {
         self.pinned = Some((term, cx.now_ms));
         if cx.is_leader() && cx.leadership.term == term {
@@ -44,7 +43,7 @@ impl Priorities {
         }
     }
 
-    /// Counts the term of a preferred leader, and forgets old terms.
+    /// Counts the current term if its leader has a priority, and drops the counts that have expired.
     pub(super) fn observe<R>(&mut self, cx: &Scope<'_, R>) {
         if let Some(leader) = cx.leadership.leader
             && cx.peers.profile_of(leader).is_some_and(|profile| profile.leader_priority > 0)
@@ -54,7 +53,7 @@ impl Priorities {
         self.attempts.retain(|_, (_, at_ms)| cx.now_ms < *at_ms + MEMORY_MS);
     }
 
-    /// Returns the voter to which this leader should transfer now.
+    /// Returns a voter with a higher priority to which this leader should transfer now, and counts that as an attempt.
     pub(super) fn successor<R>(&mut self, view: &View<'_>, cx: &Scope<'_, R>) -> Option<NodeId> {
         let priority = |id: &NodeId| view.profiles[id].leader_priority;
         let is_preferred = |id: &NodeId| {
@@ -66,7 +65,7 @@ impl Priorities {
                 && cx.raft.rank_of(*id).fitness >= Fitness::Slow
         };
 
-        // A new link may come from a new process, and another leader may have seen a fault.
+        // The probation restarts with a new link, which may mean that the voter has restarted. It also restarts with a new leader, because the previous leader may have seen a fault.
         let since_ms = |id: NodeId| {
             let known_ms = self.healthy_ms.get(&id).copied().unwrap_or(cx.now_ms);
             known_ms.max(cx.peers.linked_ms(id)).max(view.led_since_ms)
@@ -80,6 +79,7 @@ impl Priorities {
         if self.pinned.is_some_and(is_pinned) {
             return None;
         }
+
         let is_proven = |id| {
             self.healthy_ms
                 .get(&id)
@@ -87,7 +87,7 @@ impl Priorities {
         };
         let successor = cx.raft.best_successor(is_proven)?;
 
-        // The transfer may fail.
+        // Count the attempt and restart the probation now, so that a failed transfer is not retried at once.
         self.healthy_ms.remove(&successor);
         self.count_attempt(successor, cx.now_ms);
         Some(successor)
@@ -98,7 +98,7 @@ impl Priorities {
         PROBATION_MS[attempts.min(PROBATION_MS.len() - 1)]
     }
 
-    /// Counts a transfer, or the start of a term. Those within one probation count as one.
+    /// Counts a transfer to `id`, or the start of its term. Events within the shortest probation count once, so a transfer and the term that follows it are one attempt.
     fn count_attempt(&mut self, id: NodeId, at_ms: u64) {
         let (count, last_ms) = self.attempts.entry(id).or_insert((1, at_ms));
         if at_ms >= *last_ms + PROBATION_MS[0] {

@@ -1,6 +1,6 @@
-//! Runs the ballots with random faults, and checks that they give one cluster.
+//! Runs the bootstrap Paxos under random partitions, crashes and delays, and checks that the servers agree on one cluster.
 //!
-//! The servers have no gossip and no Raft: one that has found its cluster only answers as a member.
+//! The simulated servers have no gossip and no Raft. Once a server has entered a cluster, it only responds to state requests as a member.
 #![allow(missing_docs, reason = "the name of a search says what it checks")]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,7 +23,7 @@ use crate::types::{
 
 const SEEDS: u64 = 120;
 const TICK_MS: u64 = 100;
-/// The time in which servers start and faults occur.
+/// The length of the initial phase, in which servers start and faults are injected.
 const FAULTS_MS: u64 = 30_000;
 /// The time by which all servers must have a cluster.
 const END_MS: u64 = FAULTS_MS + 60_000;
@@ -31,18 +31,18 @@ const ORIGIN: u64 = 7;
 
 struct Server {
     own: ServerInfo,
-    /// The state of its restored copy.
+    /// The state of its restored data, or `None` if it is empty.
     copy: Option<CopyState>,
     disk: Acceptor,
-    /// The number of its process.
+    /// The number of times it has started. Events for an earlier process are ignored.
     life: u32,
     search: Option<Box<(Option<Waiting>, Founding, Discovery)>>,
     found: Option<Founded>,
-    /// Servers with the same number reach each other.
+    /// The server's side of a network partition. Only servers with the same number reach each other.
     side: u64,
 }
 
-/// A server, and the number of its process.
+/// One process of a server: the server's index, and the number of times it had started.
 type Process = (usize, u32);
 
 enum Event {
@@ -56,10 +56,10 @@ enum Event {
 
 struct Run {
     bootstrap: Bootstrap,
-    /// The first so many servers are the seeds of all.
+    /// The number of seeds. Every server uses the servers with the lowest indexes as its seeds.
     seeds: usize,
     loses_disks: bool,
-    /// The longest time of a write.
+    /// The maximum duration of a disk write.
     disk_ms: u64,
     servers: Vec<Server>,
     events: BTreeMap<(u64, u64), Event>,
@@ -79,6 +79,7 @@ impl Run {
             prng: Prng::new(seed),
             now_ms: 0,
         };
+
         for at in 0..count {
             let node = run.prng.next_u64().max(1);
             let name = at.to_string();
@@ -97,13 +98,14 @@ impl Run {
             let latest_ms = FAULTS_MS >> run.prng.below(10);
             run.plan(latest_ms, Event::Start(at));
         }
+
         for _ in 0..1 << run.prng.below(7) {
             run.plan(FAULTS_MS, Event::Fault);
         }
         run
     }
 
-    /// Gives the first server and some others a copy. Copies have one of two states.
+    /// Gives restored data to the first server and to some others. The data has one of two states, chosen at random.
     fn restored(mut self) -> Run {
         for (at, server) in self.servers.iter_mut().enumerate() {
             if at == 0 || self.prng.below(3) > 0 {
@@ -152,7 +154,7 @@ impl Run {
         viable
     }
 
-    /// Asserts that all servers enter one cluster, in which some voter has the first state.
+    /// Asserts that all servers enter the same cluster, and that its initial members begin with the same state.
     fn assert_agrees(mut self, seed: u64) {
         let viable = self.run();
         let waiting = self.servers.iter().map(|it| it.search.as_ref().map(|it| &it.0));
@@ -227,12 +229,14 @@ impl Run {
             wait_ms: WAIT_MS,
             seed,
         };
+
         let mut discovery = Discovery::new(server.own.id, at.to_string());
         let others = (0..self.seeds).filter(|seed| *seed != at);
         discovery.resolved(Seeds {
             resolved: others.map(|it| vec![it.to_string()]).collect(),
             ..Seeds::default()
         });
+
         let founding = Founding::new(founder, server.disk.clone());
         server.search = Some((None, founding, discovery).into());
         server.life += 1;
@@ -242,21 +246,25 @@ impl Run {
 
     fn tick(&mut self, process @ (at, _): Process) {
         let now_ms = self.now_ms;
-        // A leader dials the voters of its configuration.
+
+        // Once faults have ended, simulate the leader's dial of each voter in its configuration.
         let node = self.servers[at].own.id;
         let mut founded = self.servers.iter().filter_map(|it| it.found.as_ref());
         let named = founded.find(|it| it.first.as_ref().is_some_and(|it| it.contains(node)));
         let named = named.map(|it| it.cluster).filter(|_| now_ms >= FAULTS_MS);
+
         let Some((waiting, founding, discovery)) = self.search(process) else { return };
         let evidence = Evidence { named_by: named, ..Evidence::default() };
         let progress = next_step(founding, discovery, &evidence, now_ms);
         if let SearchStep::Wait(reason) = &progress {
             *waiting = Some(reason.clone());
         }
+
         for (to, bytes) in founding.questions(discovery, &BTreeMap::new(), now_ms) {
             self.send(Event::Question(process, to.parse().expect("it is an address"), bytes));
         }
         self.plan(TICK_MS, Event::Tick(process));
+
         match progress {
             SearchStep::Store(acceptor) => self.store(process, acceptor),
             SearchStep::Enter(found) => {
@@ -269,14 +277,14 @@ impl Run {
     }
 
     fn store(&mut self, process @ (at, _): Process, acceptor: Acceptor) {
-        // Few faults would hit the moment in which only some servers have an entry.
+        // Randomly timed faults would rarely hit the short window in which only some servers have accepted an entry, so inject one here.
         if acceptor.accepted == acceptor.promised && self.prng.below(2) == 0 {
             self.isolate(at);
         }
         self.plan(self.disk_ms, Event::Stored(process, acceptor));
     }
 
-    /// Sometimes cuts a server off and restarts some others, so that only their disks tell of it.
+    /// With probability 1/2, partitions the server `at` from the rest and crashes some of the others, so that they remember its ballot only from their disks.
     fn isolate(&mut self, at: usize) {
         if self.now_ms < FAULTS_MS && self.prng.below(2) == 0 {
             for other in 0..self.servers.len() {
@@ -295,7 +303,7 @@ impl Run {
             let restored = self.servers.iter().filter(|it| it.copy.is_some());
             let holders =
                 restored.filter_map(|it| it.found.as_ref().filter(|it| it.first.is_some()));
-            // A leader copies the first state to all members.
+            // In a real cluster, the leader replicates the restored state to all members. So all of them report the backup's hash.
             let origin = holders
                 .filter(|it| it.cluster == found.cluster)
                 .map(|_| ORIGIN)
@@ -308,6 +316,7 @@ impl Run {
             };
             return Some(server.own.in_state(ServerState::Member(state)).into());
         }
+
         let process = (at, server.life);
         let (_, founding, discovery) = self.search(process)?;
         let (answer, acceptor) = founding.answer(asker, discovery, now_ms);
@@ -350,7 +359,7 @@ fn listed(seed: u64) -> Run {
     Run::new(seed, Bootstrap::Majority(count), count, count)
 }
 
-/// Returns three expected servers, up to two spare ones, and at least two seeds.
+/// Returns a run that expects three servers, with up to two additional servers and at least two seeds.
 fn expected(seed: u64) -> Run {
     let count = 3 + seed as usize % 3;
     Run::new(seed, Bootstrap::Together(3), count, 2 + seed as usize / 3 % (count - 1))
@@ -366,7 +375,7 @@ pub fn expected_and_spare_servers_found_one_cluster() {
 
 pub fn restored_and_empty_servers_found_one_cluster_with_one_state() {
     for seed in 0..SEEDS {
-        // The first server is a seed of all. Empty ones that never hear it may found an empty cluster.
+        // The first server is restored, and is a seed of all. A majority of empty servers that never reaches it could legitimately bootstrap an empty cluster, so rule that case out.
         let mut run = if seed % 2 == 0 { listed(seed / 2) } else { expected(seed / 2) }.restored();
         let empty = run.servers.iter().filter(|it| it.copy.is_none()).count();
         if empty > run.servers.len() / 2 {

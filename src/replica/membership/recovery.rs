@@ -5,8 +5,7 @@
 //!   starting:  ask them again ──> force, or else run as before
 //! ```
 //!
-//! Both rounds are judged by [`Survivors`]. The first one changes nothing. The second one counts, because the operator
-//! may take long to answer, and only a stopped member's log is sure not to grow (`startup/force_check.rs`).
+//! [`Survivors`] evaluates both rounds of requests. The first round changes nothing, and only produces a plan for the operator. The second round is the binding one, because the operator may take a long time to confirm, and only a stopped member's log is sure not to grow (`startup/force_check.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,10 +16,10 @@ use super::lifecycle::Lifecycle;
 use super::scope::Scope;
 use crate::types::{Configuration, LogEnd, MemberState, NodeId, ServerInfo};
 
-/// The time for which the other members are asked before a force. They may be starting, or electing a leader.
+/// How long the other members are polled before a forced recovery. They may be starting, or electing a leader, so a single round of requests is not enough.
 pub(crate) const WATCH_MS: u64 = 3_000;
 
-/// The log of one member at one moment.
+/// Identifies a member's log at one point in time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub struct MemberLog {
     /// The id of its cluster.
@@ -31,32 +30,31 @@ pub struct MemberLog {
     pub end: LogEnd,
 }
 
-/// A recovery that nothing speaks against, for the operator to confirm.
+/// A forced recovery that has passed all checks, for the operator to confirm.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub struct RecoveryPlan {
     /// The name of this member.
     pub name: String,
     /// The log that the new cluster would begin with.
     pub log: MemberLog,
-    /// The last revision that this member has applied. A restarted member does not know how much of its log is
-    /// committed, so it names none.
+    /// The last revision that this member has applied. `None` after a restart, when the member cannot determine how much of its log is committed.
     pub revision: Option<u64>,
-    /// The names of the other members that answer.
+    /// The names of the other members that respond.
     pub survivors: BTreeSet<String>,
-    /// The names of those that do not. Only the operator can know whether they are lost.
+    /// The names of the members that do not respond. Only the operator can determine whether they are lost for good.
     pub silent: BTreeSet<String>,
 }
 
-/// The request that one start forces a new cluster. No file records it, so it cannot act on a later day.
+/// An instruction for the next start to force a new cluster. It is never written to disk, so it cannot take effect at some later restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub struct RecoveryOrder {
-    /// The log that the operator has confirmed.
+    /// The log that the operator has confirmed. The recovery is rejected if the log has changed since.
     pub log: MemberLog,
-    /// The [least rise](crate::types::Bump::least) of the revision.
+    /// The [minimum amount](crate::types::Bump::least) by which the new cluster's revision is raised.
     pub bump: u64,
 }
 
-/// The reason why a member is not recovered. A text in it is the name of a member.
+/// The reason why `mokv recover` may not force a new cluster from this member. The string in a variant is the name of a member.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[allow(missing_docs, reason = "the messages describe the variants")]
 pub enum Objection {
@@ -97,7 +95,7 @@ pub enum Objection {
     Outdated,
 }
 
-/// The last answer of each server that a member has heard from.
+/// The latest state that each server has reported during the checks for a forced recovery.
 #[derive(Debug, Default)]
 pub(crate) struct Survivors(BTreeMap<NodeId, ServerInfo>);
 
@@ -106,7 +104,7 @@ impl Survivors {
         self.0.insert(server.id, server.clone());
     }
 
-    /// Returns the plan for the member `own`, which has this configuration.
+    /// Checks whether a new cluster may be forced from the member `own`, whose Raft configuration is `configuration`. Returns the plan, or what blocks it.
     pub(crate) fn judge(
         &self,
         own: &ServerInfo,
@@ -125,7 +123,7 @@ impl Survivors {
             }
         }
 
-        // Empty replacements have the names and the cluster id of lost voters, so only node ids count.
+        // Count running voters by node id only. An empty server that replaces a lost voter has the same name and cluster id, but cannot vote.
         let peers = others.filter(|server| server.cluster() == Some(state.cluster));
         let running = BTreeSet::from_iter(peers.clone().chain([own]).map(|server| server.id));
         let decides =
@@ -154,7 +152,7 @@ impl Survivors {
     }
 }
 
-/// Objects if a peer may have writes that `log` lacks. Of equal members that are forced together, the higher id goes on.
+/// Fails if a peer may have writes that `log` lacks. If members with equal logs are recovered at the same time, only the one with the higher node id passes.
 fn compare_logs<'a>(
     log: MemberLog,
     peers: impl Iterator<Item = &'a ServerInfo>,
@@ -175,8 +173,7 @@ fn compare_logs<'a>(
     }
 }
 
-/// Returns whether a server with the name or the address of a member has a leader, in a cluster that the member `own`
-/// has not replaced.
+/// Returns whether `server` has the name or the address of a member in `configuration`, and belongs to a cluster that has a leader. A cluster that the cluster of `own` has already replaced does not count.
 pub(crate) fn serves_in_place(
     server: &ServerInfo,
     own: &MemberState,
@@ -189,11 +186,11 @@ pub(crate) fn serves_in_place(
             .is_some_and(|other| other.has_leader && !own.replaces.contains(&other.cluster))
 }
 
-/// The round of questions of a running member.
+/// The poll with which a running member checks its peers before it offers a recovery plan.
 #[derive(Debug)]
 pub(super) struct Survey {
     survivors: Survivors,
-    /// The addresses whose answer is outstanding. Questions to lost machines must not use up the connections.
+    /// The addresses with a request in flight. Each address gets one request at a time, so that requests to lost machines do not use up the connections.
     asked: BTreeSet<String>,
     end_ms: u64,
 }
@@ -207,12 +204,12 @@ impl Survey {
         }
     }
 
-    /// Returns whether its caller has stopped waiting for the verdict, so that the answers are outdated.
+    /// Returns whether the caller has stopped waiting for the result. The collected responses are then stale, and must not be used for a later call.
     pub(super) fn is_abandoned(&self, now_ms: u64) -> bool {
         now_ms >= self.end_ms + WATCH_MS
     }
 
-    /// Handles the answer of the server at `from`, or `None` if it gave none.
+    /// Records the response of the server at `from`. `None` means that the request failed.
     pub(super) fn answered(&mut self, from: &str, server: Option<&ServerInfo>) {
         self.asked.remove(from);
         if let Some(server) = server {
@@ -220,8 +217,7 @@ impl Survey {
         }
     }
 
-    /// Asks the peers again, or returns the verdict. Only last answers count: a leader that has just lost its majority
-    /// needs a moment to notice.
+    /// Polls the peers again, or returns the result once the polling period is over. Only each peer's latest response counts, because a leader that has just lost its majority needs some time to step down.
     pub(super) fn advance<R>(
         &mut self,
         lifecycle: &Lifecycle,
@@ -250,7 +246,7 @@ mod tests {
 
     const CLUSTER: ClusterId = ClusterId(7);
 
-    /// Returns a member whose log ends at entry 10 of term 2. Ids above 10 are replacements under the same names.
+    /// Returns a member whose log ends at entry 10 of term 2. An id above 10 is a replacement server with the name of an original member.
     fn server(id: u64, change: fn(&mut MemberState)) -> ServerInfo {
         let mut state = MemberState::new(CLUSTER, &Configuration::default());
         state.log_end = Some(LogEnd { term: 2, index: 10 });
@@ -260,7 +256,7 @@ mod tests {
         ServerInfo::new(NodeId(id), member).in_state(ServerState::Member(state))
     }
 
-    /// Judges for member 2 of five voters.
+    /// Evaluates a recovery of member 2 in a cluster of five voters.
     fn judge(answers: &[ServerInfo], outgoing: &[u64]) -> Result<RecoveryPlan, Objection> {
         let configuration = Configuration {
             voters: (1..=5).map(NodeId).collect(),

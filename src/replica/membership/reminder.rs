@@ -1,4 +1,4 @@
-//! Logs lasting conditions, and skips those that end by themselves within seconds.
+//! Logs why a server or a membership change has to wait. Conditions that clear within a few seconds are not logged.
 
 use std::mem::discriminant;
 
@@ -6,21 +6,21 @@ use crate::replica::action::Event;
 use crate::replica::output::Output;
 use crate::replica::waiting::Waiting;
 
-/// The time for which a condition must last before it is logged, and the least time between two reasons to wait.
+/// How long a condition must last before it is logged. It is also the minimum time between warnings with different reasons.
 pub(super) const PATIENCE_MS: u64 = 5_000;
 /// The interval at which a warning is repeated.
 pub(super) const REPEAT_MS: u64 = 60_000;
 
-/// The reason why this server waits for a cluster.
+/// Tracks why this server is waiting for a cluster, and rate-limits the warning about it.
 #[derive(Debug, Default)]
 pub(super) struct Reminder {
-    /// The present reason, and the time since when there has been any.
+    /// The current reason, and the time since which the server has been waiting for any reason.
     current: Option<(Waiting, u64)>,
-    /// The last reason that was logged, and the time of that.
+    /// The last reason that was logged, and when it was logged.
     logged: Option<(Waiting, u64)>,
 }
 
-/// The obstacles to a change of the members that a leader finds, each with the time at which it is to be logged.
+/// The conditions that currently block a membership change, each with the time at which it will be logged. That time is `u64::MAX` once it has been logged.
 #[derive(Debug, Default)]
 pub(super) struct Obstacles(Vec<(Event, u64)>);
 
@@ -29,7 +29,7 @@ impl Reminder {
         self.current.as_ref().map(|(reason, _)| reason)
     }
 
-    /// Notes the present reason, and returns an event if one is due. The first is due after `patience_ms`.
+    /// Records the current reason for waiting, and returns a log event if one is due. The first event is due after `patience_ms`.
     pub(super) fn wait(&mut self, reason: Waiting, patience_ms: u64, now_ms: u64) -> Option<Event> {
         let since_ms = self.current.take().map_or(now_ms, |(_, since_ms)| since_ms);
         self.current = Some((reason.clone(), since_ms));
@@ -48,7 +48,7 @@ impl Reminder {
 }
 
 impl Obstacles {
-    /// Notes the present obstacles, and logs each once it has lasted.
+    /// Replaces the tracked blockers with `present`. Logs each blocker once, after it has lasted for `PATIENCE_MS`.
     pub(super) fn update<R>(&mut self, present: Vec<Event>, output: &mut Output<R>, now_ms: u64) {
         self.0.retain(|(known, _)| present.contains(known));
         for obstacle in present {

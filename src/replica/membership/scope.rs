@@ -1,4 +1,4 @@
-//! Defines all that the life cycle sees of the replica, and the effects with which it changes the rest.
+//! Defines the interface between the membership code and the rest of the replica: the state that it may access, and the effects that it may request.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use crate::replica::output::Output;
 use crate::replica::peers::Peers;
 use crate::types::{ClusterId, Configuration, Format, NodeId};
 
-/// The parts that the replica lends to one call of its `Membership`, and the state of the others.
+/// The components of the replica that one call of `Membership` borrows, and the values that it needs from the other components.
 #[derive(Debug)]
 pub(crate) struct Scope<'a, R> {
     pub(crate) config: &'a Config,
@@ -31,31 +31,31 @@ pub(crate) struct Scope<'a, R> {
     pub(crate) format: Format,
     /// Access control is on in the store.
     pub(crate) has_access_control: bool,
-    /// The latest format to which the log may have an upgrade.
+    /// The highest store format that the log may already contain an upgrade to.
     pub(crate) reachable_format: Format,
-    /// The server has applied the log that it has started with, and does not await the upgrade of its store.
+    /// The server may propose a configuration: it has replayed the log that it started with, and is not waiting for an upgrade of its store.
     pub(crate) may_propose: bool,
     /// The server has caught up with some leader since its start.
     pub(crate) has_caught_up: bool,
-    /// The server has caught up with the present leader.
+    /// The server has caught up with the current leader.
     pub(crate) is_current: bool,
-    /// The server has had no leader, and has reached no majority, for long.
+    /// For some time, the server has had no leader and has not reached a majority of the voters.
     pub(crate) lacks_majority: bool,
     pub(crate) now_ms: u64,
-    /// The replica executes these after the call, in order.
+    /// The effects that this call has requested. The replica executes them after the call, in order.
     pub(crate) effects: Vec<Effect>,
 }
 
-/// A change of a part that is not lent.
+/// A request from the membership code to a component of the replica that it cannot access directly.
 #[derive(Debug)]
 pub(crate) enum Effect {
-    /// Store a ballot, or the cluster id.
+    /// Persist the Paxos acceptor state, or the id of the cluster that this server enters.
     Store(Box<LogRequest>),
-    /// Let requests wait, because a cluster is about to begin.
+    /// Queue client requests instead of rejecting them, because a cluster is about to be bootstrapped.
     HoldRequests,
-    /// Fail the waiting requests, because this server stops.
+    /// Fail the queued client requests, because this server is stopping.
     FailRequests,
-    /// Compare the stores of the members.
+    /// Compare the hashes of the members' stores.
     CompareStores,
 }
 
@@ -69,16 +69,15 @@ impl<R> Scope<'_, R> {
         self.leadership.is_local()
     }
 
-    /// Returns whether this server's data can take the place of the files that it has quarantined.
+    /// Returns whether this server has copied enough from the cluster that its quarantined files can be deleted.
     ///
-    /// A learner's copy counts for no quorum, so the cluster may still need those files. A non-voter's never will, and
-    /// it could not be forced while it heals.
+    /// It must have caught up and be a voter: a learner's data counts for no quorum, so the cluster may still need those files. A non-voter only has to catch up, because it never becomes a voter, and could not be used for a forced recovery while it is healing.
     pub(super) fn has_new_copy(&self) -> bool {
         let is_non_voter = self.peers.is_non_voter(self.id(), self.applied);
         self.has_caught_up && (self.applied.voters.contains(&self.id()) || is_non_voter)
     }
 
-    /// Returns the inputs of the policy, or `None` without a cluster.
+    /// Returns the inputs for decisions on membership changes, or `None` if this server has no cluster.
     pub(super) fn view<'a>(
         &'a self,
         status: &'a raft::Status<'_>,
@@ -108,7 +107,7 @@ impl<R> Scope<'_, R> {
         })
     }
 
-    /// Returns the rule for unexpected servers.
+    /// Returns whether servers that the leader does not expect may join.
     fn gate(&self) -> Gate {
         if self.config.settings.membership.open_joins {
             Gate::Open
@@ -121,8 +120,7 @@ impl<R> Scope<'_, R> {
         }
     }
 
-    /// Proposes a change of the members. Raft refuses it during another one, and until the term's first
-    /// entry is committed, so the caller must try again.
+    /// Proposes a membership change. Raft rejects it while another change is pending, and until the first entry of the term is committed, so the caller must retry.
     pub(super) fn propose(&mut self, Change { target, reason }: Change) {
         if self.may_propose && self.raft.propose_configuration(target.clone()).is_ok() {
             self.output.event(Event::Proposed { target, reason });

@@ -1,4 +1,4 @@
-//! Gathers the inputs of the table in `joining` for a server without a cluster, and executes its steps.
+//! Drives a server's search for a cluster: gathers the inputs of the [join decision](super::joining), and executes its steps.
 
 use super::copy::CopyHash;
 use super::discovery::Discovery;
@@ -22,9 +22,9 @@ use crate::types::{Acceptor, ClusterId, RestoredCopy, Seat, ServerInfo, StateRep
 #[derive(Debug)]
 pub(super) struct Search {
     since_ms: u64,
-    /// A cluster whose configuration has this server's id.
+    /// A cluster that has dialed this server by its node id, and so has it in its configuration.
     pub(super) named_by: Option<ClusterId>,
-    /// This server is restored, and has waited in vain for a majority.
+    /// This server is restored, and has not found a majority for the bootstrap within the usual wait.
     pub(super) is_outnumbered: bool,
     pub(super) founding: Founding,
     hash: Option<CopyHash>,
@@ -42,7 +42,7 @@ impl Search {
         Search { since_ms: now_ms, named_by: None, is_outnumbered: false, founding, hash: None }
     }
 
-    /// Hashes the next part of a restored copy.
+    /// Hashes the next part of the restored data, if there is any.
     pub(super) fn hash_copy(&mut self, store: &mut Store, config: &Config) {
         if let Some(copy) = &mut self.founding.founder.copy
             && copy.state.is_none()
@@ -51,7 +51,7 @@ impl Search {
             copy.state = Some(state);
             self.hash = None;
 
-            // No ballot begins before this.
+            // The store is loaded now, so its access control is known. That is early enough, because this server starts no ballot before the hash is complete.
             self.founding.founder.guards_copy =
                 store.auth().is_enabled() && !config.settings.membership.open_joins;
         }
@@ -61,7 +61,7 @@ impl Search {
         self.hash.is_some()
     }
 
-    /// Returns the reply to a request, and stores the state of the ballots that it asks for.
+    /// Returns the response to a state request, and persists any Paxos promise or acceptance that results from the request.
     pub(super) fn asked<R>(
         &mut self,
         request: &StateRequest,
@@ -75,7 +75,7 @@ impl Search {
         reply
     }
 
-    /// Takes the next step. Returns the cluster once it is known.
+    /// Takes the next step of the search, and sends the state requests that are due. Returns the cluster to enter once it is known.
     pub(super) fn advance<R>(
         &mut self,
         discovery: &mut Discovery,
@@ -110,19 +110,19 @@ impl Search {
         self.is_outnumbered = matches!(reason, Waiting::RestoredMinority { .. })
             && cx.now_ms >= self.since_ms + wait_ms;
 
-        // Clients may call as soon as the port is open.
+        // Clients may call as soon as the port is open. Queue their requests, because this server will probably bootstrap once it has finished listening.
         if reason == Waiting::Listening {
             cx.effects.push(Effect::HoldRequests);
         }
 
         let patience_ms = match reason {
-            // No answer is outstanding.
+            // Without seeds, no pending response could end the wait, so log the reason at once.
             _ if self.founding.founder.bootstrap_ban.as_ref() == Some(&reason)
                 && !discovery.has_seeds() =>
             {
                 0
             }
-            // A candidate may wait that long for absent servers.
+            // A proposer normally waits `wait_ms` for absent servers, so warn only after that.
             Waiting::Ballot => wait_ms + PATIENCE_MS,
             _ => PATIENCE_MS,
         };
@@ -142,7 +142,7 @@ impl Search {
             .gossip
             .members()
             .filter(|server| server.state == State::Alive && server.cluster.is_none());
-        // Without seeds, a server could never give up a cluster that does not return.
+        // Without seeds, accept an invitation only from a member that has a leader. This server could never detect that a leaderless cluster is lost, and would wait for it forever.
         let caller =
             newcomer.caller().filter(|caller| caller.has_leader() || discovery.has_seeds());
 
@@ -160,8 +160,9 @@ impl Search {
     }
 }
 
-/// Stores a state of the ballots. Others may choose the entry that this server accepts without its knowing.
-/// So from then on no etcd may start here, and help to thaw the cluster that the entry replaces.
+/// Persists the Paxos acceptor state.
+///
+/// Once this server accepts an entry, other servers may choose it without this server learning of that. So in a migration, the guard file is written first: etcd must no longer start on this directory and help to thaw the cluster that the entry replaces.
 fn store_ballot<R>(acceptor: Acceptor, cx: &mut Scope<'_, R>) {
     if acceptor.entry.is_some() && cx.config.start.restored.iter().any(|copy| copy.etcd_id != 0) {
         cx.output.push(Action::Guard);
@@ -169,7 +170,7 @@ fn store_ballot<R>(acceptor: Acceptor, cx: &mut Scope<'_, R>) {
     cx.effects.push(Effect::Store(LogRequest::Ballot(acceptor).into()));
 }
 
-/// Returns the settings of the server `own` for the ballots.
+/// Derives the settings with which the server `own` takes part in a bootstrap.
 fn founder(own: &ServerInfo, config: &Config, raft: &Raft) -> Founder {
     let mut prng = Prng::new(config.fresh_cluster.0);
     let restored = config.start.restored.clone().unwrap_or_default();
@@ -205,7 +206,7 @@ fn founder(own: &ServerInfo, config: &Config, raft: &Raft) -> Founder {
         guards_copy: false,
         restores: config.start.restored.is_some().then_some(restores),
         seats,
-        // A restored copy has a cluster of its own on disk, which no other server knows.
+        // Restored data already has a cluster id on disk, which no other server has seen. Propose that id.
         cluster: config.gossip.identity.cluster.unwrap_or(config.fresh_cluster),
         wait_ms: WAIT_MS + restored.load_ms(),
         seed: prng.next_u64(),

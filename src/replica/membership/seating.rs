@@ -1,12 +1,11 @@
-//! Lists the members as etcd's API shows them, and passes the changes that tools ask for to the leader.
+//! Implements etcd's member API: builds the member list, and forwards add, update, promote and remove requests to the leader.
 //!
 //! ```text
-//!   any member ── MemberChange ──> leader: proposes it (`admission`), or returns it with a refusal
+//!   any member ── MemberChange ──> leader: proposes it (`admission`), or sends it back with an error
 //!   the member finds the change in its own log, or asks again
 //! ```
 //!
-//! Each server sends its [`Profile`] over every new link, so all know the URLs of the living ones. The
-//! leader logs those that do not follow from a member's addresses.
+//! Each server sends its [`Profile`] over every new link, so every member has the URLs of the live servers. The leader records in the configuration those URLs that cannot be derived from a member's addresses.
 
 use std::collections::VecDeque;
 
@@ -19,13 +18,13 @@ use crate::replica::message::PeerMessage;
 use crate::replica::peers::Peers;
 use crate::types::{ChangeRefusal, Configuration, MemberChange, NodeId, Profile, Seat};
 
-/// The most refusals that wait for their calls.
+/// The maximum number of rejections that are kept for the calls that wait for them.
 const MAX_REFUSALS: usize = 64;
 
-/// The requests of tools that this server has passed on.
+/// Forwards requests of etcd's member API to the leader, and keeps the leader's rejections.
 #[derive(Debug)]
 pub(crate) struct Seating {
-    /// The numbers of refused requests, newest first.
+    /// The attempt number and the error of each recently rejected request, newest first.
     refusals: VecDeque<(u64, ChangeRefusal)>,
     prng: Prng,
 }
@@ -40,7 +39,7 @@ impl Seating {
         self.prng.next_u64().max(1)
     }
 
-    /// Asks the leader, if there is one, for a change.
+    /// Sends `change` to the leader under a new attempt number. Sends nothing if no leader is known.
     pub(crate) fn ask<R>(
         &mut self,
         change: &mut MemberChange,
@@ -53,13 +52,13 @@ impl Seating {
         }
     }
 
-    /// Returns the refusal of the last request for `change`.
+    /// Returns the error with which the leader rejected the latest attempt at `change`, if it did.
     pub(super) fn refusal_of(&self, change: &MemberChange) -> Option<ChangeRefusal> {
         let (_, refusal) = self.refusals.iter().find(|(number, _)| *number == change.number)?;
         Some(*refusal)
     }
 
-    /// Handles a request for a change, or its refusal.
+    /// Handles a `MemberChange` message: a request if this server is the leader, or a rejected request that the leader has sent back.
     pub(super) fn received<R>(
         &mut self,
         from: NodeId,
@@ -119,7 +118,7 @@ pub(crate) fn seats(configuration: &Configuration, peers: &Peers) -> Vec<Seat> {
             (None, None) => derived(&members[&node], &peers.own_profile),
         };
 
-        // A reserved voter is listed as one while it catches up.
+        // A member that was added as a voter through `MemberAdd` is listed as a voter even while it catches up as a learner.
         let id = roster.member_id(node);
         let is_catching_up = id == node.0 && !voters.contains(&node);
         Seat {

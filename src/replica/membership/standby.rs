@@ -1,33 +1,31 @@
-//! Tells standbys from other dead non-voters.
+//! Decides which dead non-voters are standbys, which the dead-member timeout must not remove.
 //!
-//! A standby is a non-voter among the leader's seeds. It stays a member however long it is silent: if it is forced, it
-//! can fence only a cluster that still lists it.
+//! A *standby* is a non-voter that is one of the leader's seeds. It stays a member however long it is unreachable, because after a forced recovery on the standby, it can fence only a cluster that still lists it.
 //!
-//! A seed whose name does not resolve may be outdated, or may be a standby during an outage of DNS. So the dead
-//! non-voters that it could name stay too, but only until a full cluster needs their place.
+//! A seed whose host name does not resolve may be obsolete, or may be a standby during a DNS outage. So the dead non-voters that such a seed could refer to stay too, but only until a full cluster needs their place.
 
 use super::view::View;
 use crate::types::{Configuration, NodeId};
 
-/// The leader's knowledge of whether a member is a standby, from the least to the most reason to keep it.
+/// Whether a member is a standby: a non-voter among the leader's seeds. Later variants are stronger reasons to keep a dead member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Standby {
     No,
-    /// A lookup that would tell has failed.
+    /// The member may be a seed, but the DNS lookup that would show it has failed.
     Doubtful,
-    /// A lookup that will tell has not ended.
+    /// The member may be a seed, and the DNS lookup that will show it is still running.
     Pending,
     Yes,
 }
 
 impl View<'_> {
-    /// Compares a member with this leader's seeds.
+    /// Returns whether the member `id` is a standby, by comparing its address with this leader's seeds.
     pub(super) fn standby(&self, id: NodeId) -> Standby {
         let Configuration { members, roster, .. } = self.configuration;
         let addr = &members[&id].peer_addr;
         let book = self.addresses;
 
-        // With slow disks, a member can be due for removal before it stops counting as one that keeps up.
+        // A member is no standby if another member has taken over its address and keeps up. Exclude the member itself: with slow disks, it can be due for removal while it still counts as keeping up.
         let mut others = members.iter().filter(|(other, _)| **other != id);
         let is_replaced =
             others.any(|(other, member)| member.peer_addr == *addr && self.keeps_up(*other));
@@ -50,7 +48,7 @@ impl View<'_> {
         self.seeds.iter().map(compare).max().unwrap_or(Standby::No)
     }
 
-    /// Returns the member that gives its place to a new one in a full cluster: the longest dead of the doubtful ones.
+    /// Returns a dead non-voter that a full cluster may remove to admit a new server. Of those that are kept only because a DNS lookup failed, picks the one that has been dead longest.
     pub(super) fn dispensable_non_voter(&self) -> Option<NodeId> {
         let learners = self.configuration.learners.iter().copied();
         learners

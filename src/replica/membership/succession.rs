@@ -1,18 +1,15 @@
-//! Stops the members of a cluster that `force-new-cluster` has replaced.
+//! Fences the members of a cluster that a forced recovery has replaced, so that the old cluster cannot keep serving beside the new one.
 //!
 //! ```text
-//!   former member                              the forced member, at its old address
+//!   former member                                the recovered member, at its old address
 //!        ├── hello: old cluster, old node id ──> finds both in `Roster::predecessors`
-//!        <── refusal: `Superseded`, log's end ──┤
-//!   stops, and keeps its files                 reports a dialer that does not stop
+//!        <── rejection: fenced, end of log ─────┤
+//!   stops, and keeps its files                   reports a dialer that does not stop
 //! ```
 //!
-//! Only a dial to that address gets the answer, so a forced copy elsewhere stops no member. A restore
-//! has no predecessor. Members also ask their seeds, and stop for a successor there that [`fences`] them.
-//! No other cluster stops a member.
+//! Only a dial to that address gets the rejection, so a forced recovery on a copy elsewhere stops no member. A restore records no predecessor, and so fences nothing. Members also poll their seeds, and stop if a seed belongs to a cluster that [`fences`] them. No other cluster stops a member.
 //!
-//! Former members often return together. So after its start, a server takes no part in elections until
-//! it has dialed each member once, or for an election timeout.
+//! Former members often return together, and could elect a leader before any of them is fenced. So after its start, a server takes no part in elections until it has dialed each member once, or an election timeout has passed.
 
 use std::collections::BTreeSet;
 
@@ -23,21 +20,21 @@ use crate::types::{
     Term,
 };
 
-/// The time for a first dial of a non-voter, with TLS. It may have been forced, and may be on another continent.
+/// The minimum time allowed for the first dial of a non-voter, including TLS. A forced recovery may have run on it, and it may be on another continent.
 const STANDBY_DIAL_MS: u64 = 1_200;
 
-/// The state of a server as a possible predecessor.
+/// Tracks whether a forced recovery has replaced this server's cluster, and keeps the server out of elections until it has checked that with each member.
 #[derive(Debug, Default)]
 pub(crate) struct Succession {
-    /// The members whose first dial has not ended.
+    /// The members whose first dial has neither succeeded nor failed yet.
     undialed: BTreeSet<NodeId>,
-    /// The first dials have begun, so the wait for them has its limit.
+    /// The first dials have begun, and the deadline for them is set.
     is_dialing: bool,
     is_superseded: bool,
 }
 
 impl Succession {
-    /// Returns the state of the server `id` at its start, and keeps it out of elections.
+    /// Creates the state for the server `id` at its start, and keeps Raft out of elections until the other members have been dialed.
     pub(crate) fn new(id: NodeId, raft: &mut Raft) -> Succession {
         let mut undialed = BTreeSet::from_iter(raft.configuration().members.keys().copied());
         undialed.remove(&id);
@@ -47,7 +44,7 @@ impl Succession {
         Succession { undialed, ..Succession::default() }
     }
 
-    /// Limits the wait for the first dials. They begin at the first tick, which may be long after the start.
+    /// At the first tick, sets the deadline after which Raft takes part in elections even if some dials have not ended. The dials begin only at that tick, which may be long after the start.
     pub(crate) fn tick(&mut self, raft: &mut Raft, now_ms: u64) {
         if !std::mem::replace(&mut self.is_dialing, true) && !self.undialed.is_empty() {
             let has_standby = self.undialed.iter().any(|id| raft.configuration().roster.holds(*id));
@@ -56,41 +53,40 @@ impl Succession {
         }
     }
 
-    /// Notes that a dial of `peer` has ended, and has found no successor.
+    /// Records that a dial of `peer` has ended without fencing this server. After the last such dial, Raft may take part in elections.
     pub(crate) fn dialed(&mut self, peer: NodeId, raft: &mut Raft) {
         if self.undialed.remove(&peer) && self.undialed.is_empty() {
             raft.abstain_until(0);
         }
     }
 
-    /// Notes that this server's cluster was replaced. Returns true if the server must stop now.
+    /// Records that this server's cluster was replaced. Returns true if the server must stop now.
     pub(crate) fn supersede(&mut self, raft: &Raft) -> bool {
-        // A blank server loses nothing if it enters the new cluster.
+        // A server without data is not fenced, because it loses nothing by joining the new cluster.
         !is_blank(raft) && !std::mem::replace(&mut self.is_superseded, true)
     }
 
-    /// Returns whether this server knows that its cluster was replaced.
+    /// Returns whether this server has learned that its cluster was replaced.
     pub(crate) fn is_superseded(&self) -> bool {
         self.is_superseded
     }
 }
 
-/// Returns the predecessor that a dialer wants to reach.
+/// Returns the record of the forced recovery, if `dial` is addressed to the old cluster id and node id of the member that this cluster was recovered from.
 pub(crate) fn predecessor_for(dial: &ForeignDial, roster: &Roster) -> Option<Predecessor> {
     let is_wanted = |it: &Predecessor| (it.cluster, it.node) == (dial.cluster.0, dial.to.0);
     roster.predecessors.iter().copied().find(is_wanted)
 }
 
-/// Returns whether a member of `cluster` must stop for the server `other`.
+/// Returns whether a member of `cluster` must stop, because the server `other` belongs to a cluster that has replaced it.
 ///
-/// A removed member may be forced to read its data, and its address may be reserved again. So only the address of a
-/// present member counts.
+/// `other` must be at the address of a current member. An operator may force a removed member just to read its data, and that member's address may have been reserved again; this must not stop the cluster.
 pub(crate) fn fences(other: &ServerInfo, cluster: ClusterId, raft: &Raft) -> bool {
     other.as_member().is_some_and(|member| member.replaces.contains(&cluster))
         && raft.configuration().has_member_at(&other.peer_addr)
 }
 
-/// Returns the reason for the stop at a reply that [`fences`] this member.
+/// Returns the message for the operator when a state response [`fences`] this member.
 pub(super) fn explain_reply(
     StateReply { from, forced_from, .. }: &StateReply,
     raft: &Raft,
@@ -105,7 +101,7 @@ pub(super) fn explain_reply(
     }
 }
 
-/// Returns the reason for the stop at a successor.
+/// Returns the message for the operator when this member is fenced. It states whether the member has writes that the new cluster lacks.
 pub(crate) fn explain(Successor { cluster, predecessor }: Successor, raft: &Raft) -> String {
     let Predecessor { node, index, term, revision, .. } = predecessor;
     let forced = match raft.configuration().members.get(&NodeId(node)) {
@@ -144,7 +140,7 @@ mod tests {
         Predecessor { cluster: 7, node: C.0, index: 2, term: 2, revision: 5 };
     const SUCCESSOR: Successor = Successor { cluster: ClusterId(8), predecessor: FORCED };
 
-    /// Starts the voter A of three, whose log has these kinds and terms after its first entry.
+    /// Starts voter A of three. After its first entry, its log has entries of the given kinds and terms.
     fn start(log: &[(EntryKind, u64)]) -> (Succession, Raft) {
         let member = |id: NodeId| {
             let name = format!("n{}", id.0);

@@ -1,4 +1,4 @@
-//! Builds other servers and their replies for tests.
+//! Builds the state responses of other servers, for the membership tests.
 
 use crate::gossip::{Config, Gossip, Identity};
 use crate::types::{
@@ -28,7 +28,7 @@ pub(super) fn gossip(id: u64) -> Gossip {
     Gossip::new(Config::lan(identity, id), 0)
 }
 
-/// Returns the reply of an empty server that takes part in any ballot.
+/// Returns the response of an empty server that consents to any bootstrap ballot.
 pub(super) fn empty(id: u64) -> StateReply {
     let reply = StateReply { consents: true, ..server(id).into() };
     reply.with_search(|search| search.acceptor = Some(Acceptor::default()))
@@ -40,7 +40,7 @@ pub(super) fn restored(id: u64, origin: u64) -> StateReply {
     empty(id).with_search(|search| search.copy = Some(copy))
 }
 
-/// Returns the reply of a member that has a leader, and states no list.
+/// Returns the response of a member that has a leader, and sends an empty member list.
 pub(super) fn member(id: u64, cluster: u64) -> StateReply {
     let state = MemberState::new(ClusterId(cluster), &Configuration::default());
     server(id).in_state(ServerState::Member(MemberState { has_leader: true, ..state })).into()

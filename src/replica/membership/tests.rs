@@ -1,4 +1,4 @@
-//! Checks single decisions of a search. `random.rs` runs whole ballots.
+//! Tests individual decisions of a server that searches for a cluster. `random.rs` tests whole bootstraps under faults.
 
 use super::blank::is_lost;
 use super::discovery::Discovery;
@@ -13,7 +13,7 @@ use crate::replica::seeds::Seeds;
 use crate::replica::waiting::Waiting;
 use crate::types::{Acceptor, ClusterId, NodeId, Seat, StateReply, StateRequest};
 
-/// Server 1, whose disk is instant.
+/// The search of server 1, whose disk writes complete at once.
 struct Search {
     founding: Founding,
     discovery: Discovery,
@@ -48,7 +48,7 @@ fn copy(electorate: Electorate) -> Founder {
     }
 }
 
-/// Returns a copy that was restored for the servers 1 to 3.
+/// Returns the settings of a server that was restored with servers 1 to 3 as its initial member list.
 fn listed_copy() -> Founder {
     let seats = Vec::from([2, 3].map(|id| Seat { id, name: format!("n{id}"), ..Seat::default() }));
     Founder {
@@ -79,7 +79,7 @@ impl Search {
         Search { founding, discovery: discovery(seeds), view, now_ms: 0 }
     }
 
-    /// Runs for this long. `others` answer, and follow each ballot if they consent. All other seeds are down.
+    /// Runs the search for `duration_ms`. The servers in `others` respond, and follow each ballot if they consent. All other seeds are down.
     fn run(&mut self, duration_ms: u64, others: &[StateReply]) -> Result<Founded, Waiting> {
         let mut waiting = None;
         for _ in 0..duration_ms / 100 {
@@ -206,7 +206,7 @@ fn a_server_enters_the_cluster_that_dials_it_or_without_seeds_any_that_contacts_
     assert_eq!(search.enters(&[empty(2)]), Err(Waiting::NoBootstrap));
     search.view.named_by = Some(ClusterId(7));
     assert_eq!(search.enters(&[empty(2)]), Ok(7));
-    // The seed turns out to be this server.
+    // The only seed responds with this server's own id, so the server has no real seeds.
     let mut search = Search::new(founder(Bootstrap::Never), &[9]);
     search.view.clusters.insert(ClusterId(7));
     assert_eq!(search.enters(&[empty(1).with_sender(|server| server.peer_addr = addr(9))]), Ok(7));

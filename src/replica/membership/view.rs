@@ -1,4 +1,4 @@
-//! Holds what a server knows about the members, for decisions on their changes.
+//! Collects what a server has observed about the members, from Raft, gossip and peer info, for decisions on membership changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,16 +10,15 @@ use crate::types::{
     ClusterId, Configuration, Format, Index, Member, NodeId, Profile, Seat, Timing, addresses,
 };
 
-/// A member that lacks this many entries has caught up, however long its disk takes for them.
+/// A member that lacks at most this many entries counts as caught up, however long its disk takes to write them.
 const FEW_ENTRIES: u64 = 64;
-/// A member is in contact if it has answered within this many election timeouts.
+/// A member counts as in contact if it has responded within this many election timeouts.
 const CONTACT_TIMEOUTS: u64 = 3;
-/// A removal relies only on voters that answered within this many heartbeats. Until the removal is
-/// committed, the cluster needs their votes.
+/// Only voters that have responded within this many heartbeat intervals count as healthy for a removal. The cluster needs their acknowledgements until the removal is committed.
 const RECENT_HEARTBEATS: u64 = 5;
-/// A dead voter may lose its vote once it has been silent for this long. A restart takes less.
+/// A dead voter may lose its vote once it has been silent for this long. An ordinary restart is faster, and so does not cost the vote.
 pub(super) const VACANCY_MS: u64 = 10_000;
-/// A learner that is to replace a member counts as healing until it is silent for this long.
+/// A learner that is to replace a member of the same name counts as healing until it has been silent for this long.
 pub(super) const HEALING_SILENCE_MS: u64 = 30_000;
 
 /// A request to remove a member.
@@ -30,23 +29,23 @@ pub(crate) struct LeaveRequest {
     pub(crate) expires_ms: u64,
 }
 
-/// The leader's rule for servers that it does not [expect](super::expectation).
+/// Whether the leader admits servers that it does not [expect](super::expectation). That depends on access control.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Gate {
-    /// They may join.
+    /// Unexpected servers may join.
     Open,
-    /// They wait, because an entry that is not applied yet may turn access control on.
+    /// Unexpected servers must wait, because an entry that the leader has not applied yet may enable access control.
     Undecided,
-    /// They are refused.
+    /// Unexpected servers are rejected.
     Closed,
 }
 
-/// One server's view of the members. Only a leader knows the followers, so others find none healthy.
+/// One server's view of the members. Only the leader has the followers' progress, so on any other server no peer counts as healthy.
 #[derive(Debug)]
 pub(crate) struct View<'a> {
     pub(crate) now_ms: u64,
     pub(crate) timing: Timing,
-    /// The time at which the present leader was elected.
+    /// The time at which the current leader was elected.
     pub(crate) led_since_ms: u64,
     pub(crate) addresses: &'a AddressBook,
     /// The seeds in this server's settings.
@@ -59,7 +58,7 @@ pub(crate) struct View<'a> {
     /// The latest configuration.
     pub(crate) configuration: &'a Configuration,
     pub(crate) last_index: Index,
-    /// The leader's commit index of an election timeout ago.
+    /// The leader's commit index as of one election timeout ago.
     pub(crate) earlier_commit: Option<Index>,
     /// The followers' progress, without the leader itself.
     pub(crate) followers: &'a BTreeMap<NodeId, PeerStatus>,
@@ -68,26 +67,25 @@ pub(crate) struct View<'a> {
     pub(crate) leaving: &'a BTreeMap<NodeId, LeaveRequest>,
     /// The format of the leader's store.
     pub(crate) format: Format,
-    /// The latest format to which the log may have an upgrade.
+    /// The highest store format that the log may already contain an upgrade to.
     pub(crate) reachable_format: Format,
-    /// The latest format of each server that has made a link to the leader.
+    /// The latest store format that each server supports, as reported when it connected to the leader.
     pub(crate) formats: BTreeMap<NodeId, Format>,
     /// The servers whose release is too old.
     pub(crate) outdated: BTreeSet<NodeId>,
-    /// The profile of the leader, and of those servers that have sent one.
+    /// The peer info of this server, and of each server that has sent its own.
     pub(crate) profiles: BTreeMap<NodeId, &'a Profile>,
 }
 
 impl View<'_> {
-    /// Returns the format that a new member must know. The log may already have an upgrade to any
-    /// reachable format that no member is known to lack.
+    /// Returns the store format that a new member must support. This can be above the current format: the log may already contain an upgrade to any reachable format, unless some member is known not to support it.
     pub(super) fn required_format(&self) -> Format {
         let members = self.configuration.members.keys().filter(|id| !self.outdated.contains(id));
         let known = members.filter_map(|id| self.formats.get(id).copied());
         known.fold(self.reachable_format, Format::min).max(self.format)
     }
 
-    /// Returns whether a majority of the voters keeps up with the leader, with `id` and without it.
+    /// Returns whether a majority of the voters keeps up with the leader, both before and after the removal of `id`.
     pub(super) fn survives_without(&self, id: NodeId) -> bool {
         let voters = self.configuration.voters.iter();
         self.is_healthy(voters.clone()) && self.is_healthy(voters.filter(|voter| **voter != id))
@@ -98,7 +96,7 @@ impl View<'_> {
         self.is_healthy(self.configuration.voters.iter())
     }
 
-    /// Returns whether a majority of `voters` answered just now and has almost the whole log.
+    /// Returns whether a majority of `voters` has responded within the last few heartbeats, and has almost the whole log.
     fn is_healthy<'b>(&self, voters: impl Iterator<Item = &'b NodeId> + Clone) -> bool {
         let recent_ms = RECENT_HEARTBEATS * self.timing.heartbeat_ms();
         let is_healthy =
@@ -106,8 +104,7 @@ impl View<'_> {
         voters.clone().filter(|voter| is_healthy(**voter)).count() > voters.count() / 2
     }
 
-    /// Returns whether gossip has `id` as dead or left, or does not know it, and it was silent for `limit_ms`.
-    /// Blocked UDP alone thus kills no member.
+    /// Returns whether gossip does not report `id` as live, and `id` has not responded to the leader for `limit_ms`. Both are required, so that blocked UDP alone does not make a member dead.
     fn is_dead_for(&self, id: NodeId, limit_ms: u64) -> bool {
         let is_gone = self.gossip.get(&id).is_none_or(|member| !member.state.is_live());
         is_gone && self.policy.dead_server_timeout_ms > 0 && self.silent_ms(id) >= limit_ms
@@ -115,7 +112,7 @@ impl View<'_> {
 
     /// Returns whether a member has been dead for `dead_server_timeout_ms`.
     pub(super) fn is_long_dead(&self, id: NodeId) -> bool {
-        // A server that asks to heal does not gossip until it has learned of its admission.
+        // A healing server is a learner that does not gossip until it learns that it was admitted. Give it extra time.
         let may_heal = !self.gossip.contains_key(&id) && self.configuration.learners.contains(&id);
         self.is_dead_for(
             id,
@@ -123,8 +120,7 @@ impl View<'_> {
         )
     }
 
-    /// Returns the voter that has been dead for longest, if it may lose its vote. Until its removal is due,
-    /// it keeps the vote for a living namesake that wants it.
+    /// Returns the voter that has been dead longest, among those that may lose their vote. If a live learner has a dead voter's name, that voter is skipped until its removal is due, so that its vote goes to that learner.
     pub(super) fn dead_voter(&self) -> Option<NodeId> {
         let has_heir = |id: NodeId| {
             let is_heir = |heir| self.name(heir) == self.name(id) && self.may_be_alive(heir);
@@ -137,8 +133,7 @@ impl View<'_> {
             .max_by_key(|id| self.silent_ms(*id))
     }
 
-    /// Returns a voter that `learner` may have come to replace, and that does not count as dead yet. It stops, is
-    /// silent, or has not answered since the learner started.
+    /// Returns a voter that is failing but does not count as dead yet: it is shutting down, has been silent for an election timeout, or has not responded since `learner` started. The learner may have been started to replace that voter.
     pub(super) fn failing_voter(&self, learner: NodeId) -> Option<NodeId> {
         let started_ms = self.gossip.get(&learner).map_or(0, |server| server.since_ms);
         let recent_ms = self.now_ms.saturating_sub(self.timing.election_ms());
@@ -147,7 +142,7 @@ impl View<'_> {
             let is_stopping = self.profiles.get(id).is_some_and(|profile| profile.is_draining);
             let is_silent =
                 self.followers.get(id).is_some_and(|peer| peer.last_contact_ms <= since_ms);
-            // Gossip may keep a voter alive that the leader cannot reach.
+            // Limit the wait, because gossip may keep reporting a voter as alive that the leader cannot reach. That voter would never count as dead.
             (is_stopping || is_silent) && self.silent_ms(*id) < 2 * VACANCY_MS
         };
 
@@ -155,7 +150,7 @@ impl View<'_> {
         if self.policy.dead_server_timeout_ms > 0 { failing } else { None }
     }
 
-    /// Returns the learners that get a vote without `MemberPromote`.
+    /// Returns the learners that are promoted automatically, without `MemberPromote`.
     pub(super) fn aspirants(&self) -> impl Iterator<Item = NodeId> {
         let learners = self.configuration.learners.iter().copied();
         learners.filter(|id| {
@@ -170,12 +165,12 @@ impl View<'_> {
         self.profiles.get(&id).is_some_and(|profile| profile.is_non_voter)
     }
 
-    /// Returns whether a member or a reservation has this address, in any spelling.
+    /// Returns whether a member or a reservation has `addr`, or another address that resolves to the same socket.
     pub(super) fn lists(&self, addr: &str) -> bool {
         self.configuration.addrs().any(|listed| self.addresses.are_same(&listed, addr))
     }
 
-    /// Returns the reservation that has an address of the server `id`, which advertises `addr`.
+    /// Returns the reserved member entry that matches an address of the server `id`, which advertises `addr`.
     pub(super) fn reservation_for(&self, id: NodeId, addr: &str) -> Option<&Seat> {
         let own = self.addrs_of(id, addr);
         let is_own =
@@ -183,7 +178,7 @@ impl View<'_> {
         self.configuration.roster.reservations().find(|seat| seat.addrs().any(is_own))
     }
 
-    /// Returns the addresses of a server and of all reservations, unless their texts show which one it takes.
+    /// Returns the addresses to resolve in order to find the reservation of the server `id`: its own, and those of all reservations. Returns none if there is no reservation, or if one matches literally.
     pub(super) fn unmatched_addrs(&self, id: NodeId, addr: &str) -> Vec<String> {
         let own = self.addrs_of(id, addr);
         let reserved =
@@ -204,7 +199,7 @@ impl View<'_> {
         self.now_ms.saturating_sub(last)
     }
 
-    /// Returns a voter that does not keep up, if the quorum would then depend on an additional one.
+    /// Returns a voter that does not keep up, if adding another voter now would make the quorum depend on that new voter.
     pub(super) fn indispensable_voter(&self) -> Option<NodeId> {
         let voters = &self.configuration.voters;
         let (keeping_up, behind): (Vec<NodeId>, Vec<_>) =
@@ -212,7 +207,7 @@ impl View<'_> {
         if keeping_up.len() > voters.len().div_ceil(2) { None } else { behind.first().copied() }
     }
 
-    /// Returns the peer URLs of a member in the list.
+    /// Returns the peer URLs that etcd's member list shows for `node`.
     pub(super) fn urls_of(&self, node: NodeId) -> Vec<String> {
         let seat = self.configuration.roster.seat_of(node);
         seat.map_or_else(|| self.profile_of(node).peer_urls, |seat| seat.peer_urls.clone())
@@ -226,7 +221,7 @@ impl View<'_> {
         derived(&self.configuration.members[&node], self.profiles[&self.local])
     }
 
-    /// Returns the members with this name and another id.
+    /// Returns the members that have this name, other than `id`.
     pub(super) fn namesakes<'b>(
         &'b self,
         name: &'b str,
@@ -247,8 +242,7 @@ impl View<'_> {
             || self.followers.get(&id).is_some_and(|peer| follows(peer, &self.timing, self.now_ms))
     }
 
-    /// Returns whether a member has stored almost the whole log. Under load, a distant one always lacks
-    /// many entries, but only recent ones.
+    /// Returns whether a member keeps up with the leader, and has stored almost the whole log. Under load, a distant member always lacks many recent entries, so it also counts if it has all that was committed an election timeout ago.
     pub(super) fn caught_up(&self, id: NodeId) -> bool {
         let is_near = |follower: &PeerStatus| {
             self.last_index.0.saturating_sub(follower.match_index.0) <= FEW_ENTRIES
@@ -262,7 +256,7 @@ impl View<'_> {
     }
 }
 
-/// Returns the URLs of a member that has its addresses, and the schemes of `like`.
+/// Builds peer info for `member` with URLs that are derived from its addresses. The URLs use TLS if those of `like` do.
 pub(crate) fn derived(member: &Member, like: &Profile) -> Profile {
     let url = |addr: &str, like: &[String]| {
         let is_tls =
@@ -277,7 +271,7 @@ pub(crate) fn derived(member: &Member, like: &Profile) -> Profile {
     }
 }
 
-/// Returns the entry of a server in the configuration.
+/// Converts a gossip entry into the member record of a Raft configuration.
 pub(crate) fn to_member(member: &gossip::Member) -> Member {
     Member {
         name: member.name.clone(),
@@ -286,8 +280,7 @@ pub(crate) fn to_member(member: &gossip::Member) -> Member {
     }
 }
 
-/// Returns whether a follower is in contact and has stored entries from this leader. A new leader
-/// counts all followers as in contact at first, even dead ones.
+/// Returns whether a follower has responded recently, and has stored entries from this leader. The second condition is needed because a new leader initially treats all followers as recently heard from, even dead ones.
 pub(crate) fn follows(follower: &PeerStatus, timing: &Timing, now_ms: u64) -> bool {
     follower.match_index > Index(0) && now_ms < follower.last_contact_ms + contact_ms(timing)
 }

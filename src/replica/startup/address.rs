@@ -2,74 +2,73 @@
 //!
 //! | the settings | the stored URLs | the server advertises |
 //! |---|---|---|
-//! | have only listeners | are covered by a listener | those stored URLs |
-//! | are as at the last `member update` | were set by it | the stored address |
-//! | differ from the member list of etcd | lead here no worse | the stored address, as after `member update` |
+//! | have only listeners, and no address to advertise | match a listener | those stored URLs |
+//! | are unchanged since the last `member update` | were set by that update | the stored address |
+//! | differ from etcd's member list | lead to this server at least as surely | the stored address, as after `member update` |
 //! | any other | | the address of its settings |
 //!
 //! etcd ignores its `--initial-*` flags after the first start, so they may be missing or outdated.
 //!
-//! A directory whose address belongs to another machine may be a copy. If `--initial-cluster` lists no other member, its
-//! server waits until a member contacts it at that address, or until `member update` or DNS gives it an address of its
-//! own machine. `--force-new-cluster` keeps the address.
+//! A data directory whose address belongs to another machine may be a copy. If `--initial-cluster` lists no other member, its server waits until a member contacts it at that address, or until `member update` or DNS gives it an address of its own machine. `--force-new-cluster` keeps the address.
 
 use std::net::{IpAddr, SocketAddr};
 
 use crate::replica::config::Presence;
 use crate::types::{Configuration, NodeId, Seat, addresses, host_and_port, overlap};
 
-/// Returns those addresses of a host that belong to this machine, or `None` if the host does not resolve.
+/// A function that resolves a host, and returns those of its IP addresses that belong to this machine. It returns `None` if the host does not resolve.
 pub type Lookup<'a> = &'a dyn Fn(&str) -> Option<Vec<IpAddr>>;
 
-/// The settings for peers.
+/// The settings that determine how peers reach this server.
 #[derive(Clone, Debug)]
 pub struct PeerSettings {
     /// The address to advertise.
     pub addr: String,
-    /// The URLs for the member list.
+    /// The peer URLs to show in etcd's member list.
     pub urls: Vec<String>,
-    /// The address and the URLs only follow from the listeners.
+    /// The operator has not set an address to advertise, so `addr` and `urls` are derived from the listeners.
     pub is_implied: bool,
     /// The TCP listeners.
     pub listeners: Vec<SocketAddr>,
-    /// The other listeners, as `unix://path`.
+    /// The Unix socket listeners, as `unix://path`.
     pub socket_files: Vec<String>,
 }
 
-/// The entry of a server in a stored member list.
+/// What a data directory has stored about this server's own peer address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Listing {
-    /// Its address and its seat in a configuration.
+    /// The server's address in a Raft configuration, and its entry in etcd's member list if it has one.
     Logged(String, Option<Box<Seat>>),
-    /// The URLs at which other members of etcd have dialed it.
+    /// The peer URLs from the database of an etcd with other members. Those members have dialed these URLs, so they are known to have worked.
     Dialed(Vec<String>),
-    /// The URLs of a restore, or of a sole member of etcd. They may be an unused default.
+    /// The peer URLs from a restore, or from a single-member etcd. No peer has dialed them, so they may be an unused default.
     Unproven(Vec<String>),
 }
 
-/// The chosen address.
+/// The peer address that a server has chosen to advertise.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Advertised {
     /// The address that other members dial.
     pub addr: String,
-    /// The URLs of the server's profile. They replace the listed ones when they change.
+    /// The peer URLs in this server's peer info. When they change, they replace the URLs in the member list.
     pub urls: Vec<String>,
-    /// The relation of `addr` to this machine.
+    /// Whether `addr` belongs to this machine.
     pub presence: Presence,
-    /// The URLs for the member list, unless they follow from `addr` or from the settings.
+    /// The URLs for the member list, or `None` if they can be derived from `addr` or from the settings.
     listed: Option<Vec<String>>,
     reach: Reach,
 }
 
-/// The evidence that an address leads to this server, weakest first.
+/// How strong the evidence is that an address leads to this server. The variants are ordered from weakest to strongest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Reach {
-    /// No listener covers it.
+    /// No listener of this server accepts connections for the address.
     Uncovered,
-    /// A listener has its port on all addresses, but its host is another machine, or is translated.
+    /// A listener has the port on all interfaces, but the host is not this machine. It may be another machine, or a NAT address.
     Elsewhere,
-    /// A listener has its port, and its host does not resolve.
+    /// A listener has the port, but the host does not resolve.
     Unknown,
+    /// The address belongs to this machine, and a listener accepts connections for it.
     Here,
 }
 
@@ -81,7 +80,7 @@ impl Listing {
         Some(Listing::Logged(addr, configuration.roster.seat_of(node).cloned().map(Box::new)))
     }
 
-    /// Returns whether a log has only other addresses than `addr` for the server.
+    /// Returns whether the entry comes from a Raft configuration that has only addresses other than `addr` for this server.
     pub(super) fn is_elsewhere(&self, addr: &str) -> bool {
         let Listing::Logged(logged, seat) = self else { return false };
         logged != addr && !seat.as_ref().is_some_and(|seat| seat.is_at(addr))
@@ -89,7 +88,7 @@ impl Listing {
 }
 
 impl PeerSettings {
-    /// Chooses the address of a server with this entry.
+    /// Chooses the address to advertise, given what the data directory has stored about this server.
     #[must_use]
     pub fn advertise(&self, listing: Option<&Listing>, lookup: Lookup<'_>) -> Advertised {
         let stored = listing.filter(|_| self.is_implied).and_then(|it| self.covered(it, lookup));
@@ -100,34 +99,40 @@ impl PeerSettings {
                 let advertised = self.urls.clone();
                 Seat { peer_urls, advertised, ..Seat::default() }.moved_to()
             });
+
             let addr = moved.unwrap_or_else(|| self.addr.clone());
             let presence = match host_and_port(&addr).map(|(host, _)| lookup(host)) {
                 Some(None) => Presence::Unknown,
                 Some(Some(local)) if local.is_empty() => Presence::Foreign,
                 _ => Presence::Local,
             };
+
             let urls = self.urls.clone();
             let reach = self.reach(&addr, lookup);
             Advertised { addr, urls, presence, listed, reach }
         })
     }
 
-    /// Returns the choice among the stored URLs that a listener covers, if there are any.
+    /// Chooses the best address among the stored URLs that match a listener. Returns `None` if there is no suitable one.
     fn covered(&self, listing: &Listing, lookup: Lookup<'_>) -> Option<Advertised> {
         let (last, mut urls) = match listing {
             Listing::Logged(addr, Some(seat)) => (Some(addr), seat.peer_urls.clone()),
             Listing::Logged(addr, None) => (Some(addr), vec![self.url_of(addr)]),
             Listing::Dialed(urls) | Listing::Unproven(urls) => (None, urls.clone()),
         };
+
         urls.retain(|url| {
             address(url).is_some_and(|it| self.reach(&it, lookup) > Reach::Uncovered)
         });
-        // A listener may have changed to TLS.
+
+        // A listener may have switched to or from TLS since the URLs were stored, so give them the current scheme.
         for url in
             urls.iter_mut().filter(|url| self.urls.iter().all(|it| scheme(it) != scheme(url)))
         {
             *url = self.url_of(&address(url)?);
         }
+
+        // Prefer an address that other machines can dial, then one that surely leads here, then the one used last.
         let as_last = |addr: &str| last.filter(|it| it.eq_ignore_ascii_case(addr));
         let rank = |it: &String| {
             (is_local_only(it), std::cmp::Reverse(self.reach(it, lookup)), as_last(it).is_none())
@@ -135,6 +140,7 @@ impl PeerSettings {
         let best = addresses(&urls).min_by_key(rank).filter(|it| !self.is_wider_than(it))?;
         let reach = self.reach(&best, lookup);
         let addr = as_last(&best).cloned().unwrap_or(best);
+
         let presence = match reach {
             Reach::Elsewhere => Presence::Displaced,
             Reach::Unknown => Presence::Unknown,
@@ -144,7 +150,7 @@ impl PeerSettings {
         Some(Advertised { addr, urls, presence, listed, reach })
     }
 
-    /// Returns the stored URLs if they differ from those of the settings, and take precedence.
+    /// Returns the stored URLs if they differ from the configured URLs and take precedence over them, as after a `member update`.
     fn overriding(&self, listing: &Listing, lookup: Lookup<'_>) -> Option<Vec<String>> {
         let own = self.reach(&self.addr, lookup);
         let reach = |urls: &[String]| {
@@ -153,6 +159,7 @@ impl PeerSettings {
                 .map(|it| self.reach(&it, lookup))
                 .max()
         };
+
         let (urls, overrides) = match listing {
             Listing::Logged(_, None) => return None,
             Listing::Logged(_, Some(seat)) => (&seat.peer_urls, seat.advertised == self.urls),
@@ -182,12 +189,12 @@ impl PeerSettings {
         listeners.map(|it| through(it.ip())).max().unwrap_or(Reach::Uncovered)
     }
 
-    /// Returns whether other machines can dial the address of the settings, but not `addr`.
+    /// Returns whether other machines can dial the configured address, but cannot dial `addr`.
     fn is_wider_than(&self, addr: &str) -> bool {
         is_local_only(addr) && !is_local_only(&self.addr)
     }
 
-    /// Returns the URL of the settings with this address, or else one with their scheme.
+    /// Returns the configured URL that has the address `addr`, or else builds a URL for `addr` with the configured scheme.
     fn url_of(&self, addr: &str) -> String {
         let own = self.urls.iter().find(|url| address(url).is_some_and(|it| it == addr));
         let is_tls = self.urls.first().is_some_and(|url| scheme(url).ends_with('s'));
@@ -203,15 +210,14 @@ impl Advertised {
         self.reach == Reach::Here
     }
 
-    /// Returns whether a running server must start again to advertise `next`. That happens when
-    /// `member update` follows a move, or DNS does so for a server that `may_be_copy`.
+    /// Returns whether a running server must restart to advertise `next`, because `next` leads to this server and the current address does not. That happens when `member update` has caught up with a move, or when DNS has done so for a server that `may_be_copy`.
     #[must_use]
     pub fn yields_to(&self, next: &Advertised, may_be_copy: bool) -> bool {
         let differs = self.addr != next.addr || may_be_copy;
         differs && !self.leads_here() && next.leads_here()
     }
 
-    /// Returns the seat with which a new cluster repeats this choice, if it needs one.
+    /// Returns the member entry that a new cluster must store so that later starts choose the same address, or `None` if no entry is needed.
     pub(super) fn seat(&self, NodeId(node): NodeId) -> Option<Seat> {
         Some(Seat::of_founder(node, self.listed.clone()?, self.urls.clone()))
     }
@@ -237,7 +243,7 @@ mod tests {
     use Listing::{Dialed, Logged, Unproven};
     use Presence::{Displaced, Foreign, Local, Unknown};
 
-    /// The machine has loopback and 10.0.0.1, whose name is `here`.
+    /// Simulates a machine with the loopback address and 10.0.0.1, whose host name is `here`.
     fn lookup(host: &str) -> Option<Vec<IpAddr>> {
         match host {
             "here" | "10.0.0.1" => Some(vec![[10, 0, 0, 1].into()]),

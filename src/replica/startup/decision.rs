@@ -1,5 +1,4 @@
-//! Observes a data directory, and decides on the next step and the address. A start executes that
-//! decision, and `mokv doctor` prints it.
+//! Reads a data directory, and decides on the next step of a start and on the address to advertise. A start executes that decision, and `mokv doctor` prints it.
 
 use std::io;
 
@@ -14,37 +13,38 @@ use crate::replica::config::Standing;
 use crate::storage::{BLOCK_BYTES, Recovered, RecoveryError, Storage, remains};
 use crate::types::{Configuration, StoredLog};
 
-/// The room for the marks, the ballots and the longer header of a founder.
+/// The disk space that an initial member needs in addition to its data: for marker files, the Paxos state and a longer snapshot header.
 const FOUNDER_BYTES: u64 = 16 * BLOCK_BYTES as u64;
 
-/// The result of a recovery.
+/// The result of recovering the log and snapshot files. `Ok(None)` means that there are none, or that they were not read.
 pub(super) type Log = Result<Option<Recovered<StoredLog>>, RecoveryError>;
 
-/// The next step of a start, with all that was read for it.
+/// The next step of a start, with everything that was read from disk to decide on it.
 #[derive(Debug)]
 pub struct Decision {
     /// The state of the directory.
     pub state: Directory,
     /// The next step.
     pub step: Step,
-    /// The stored entry of this server.
+    /// What the directory has stored about this server's own address.
     pub listing: Option<Listing>,
-    /// The address. It is final unless the step only [finishes earlier work](Step::is_preliminary).
+    /// The address to advertise. It is final unless the step only [finishes earlier work](Step::is_preliminary).
     pub advertised: Advertised,
-    /// The verdict on whether the directory may be a copy.
+    /// Whether the directory may be a copy of another member's.
     pub(super) standing: Standing,
-    /// The recovered files, if the step opens or forces them.
+    /// The recovered log, if the step is to open it or to force a new cluster from it.
     pub(super) log: Log,
 }
 
 impl Decision {
-    /// Reads the directory, and changes nothing.
+    /// Reads the directory and decides on the next step, without changing any file.
     ///
     /// # Errors
-    /// When a folder, a mark or a file of etcd cannot be read.
+    /// When a folder, a marker file or a file of etcd cannot be read.
     pub fn read(files: &impl Files, intent: &Intent, lookup: Lookup<'_>) -> io::Result<Decision> {
         let state = Directory::read(files, intent.home())?;
         let step = next(&state, intent);
+
         let mut log = Ok(None);
         let listing = match step {
             Step::Open | Step::Force => {
@@ -56,6 +56,7 @@ impl Decision {
             }
             _ => state.etcd_member.clone().map(listing_in_etcd),
         };
+
         let advertised = intent.peers.advertise(listing.as_ref(), lookup);
         let standing = Standing::of(&advertised, listing.as_ref(), intent);
         Ok(Decision { state, step, listing, advertised, standing, log })
@@ -68,12 +69,13 @@ pub fn next(dir: &Directory, intent: &Intent) -> Step {
     legacy::step(dir, intent).unwrap_or_else(|| table::next(dir, intent))
 }
 
-/// Returns the entry of a server in its own files, or else in those that it replaces.
+/// Returns this server's member entry from its own files. If they have none, uses the quarantined files that it is replacing, or etcd's database.
 fn stored_listing(files: &impl Files, state: &Directory, log: &Log) -> io::Result<Option<Listing>> {
     let salvaged = |dir: &str| {
         let found = remains(&Folder(files, dir)).ok()?;
         Listing::of(&found.configuration, found.node?)
     };
+
     let own = match log {
         Ok(Some(log)) => {
             let entry = log.entries.configurations().last();
@@ -84,10 +86,11 @@ fn stored_listing(files: &impl Files, state: &Directory, log: &Log) -> io::Resul
         Err(error) if error.is_damage() => salvaged(state.home.dir()),
         Ok(None) | Err(_) => None,
     };
+
     let listing = own.or_else(|| state.awaited.iter().find_map(|dir| salvaged(dir)));
     let has_cluster = state.identity.is_some_and(|it| it.cluster.is_some());
     if listing.is_none() && has_cluster && state.home == Home::Member {
-        // The server has missed the freeze of etcd, and has yet to take its seat.
+        // The server missed the freeze in a migration from etcd, and is not in the new cluster's configuration yet. Only etcd's database has its address.
         return Ok(files.etcd_member()?.map(listing_in_etcd));
     }
     Ok(listing)
@@ -97,15 +100,16 @@ fn listing_in_etcd(EtcdMember { urls, others, .. }: EtcdMember) -> Listing {
     if others.is_empty() { Listing::Unproven(urls) } else { Listing::Dialed(urls) }
 }
 
-/// Returns the free space that an import needs, if its snapshot has this size and etcd lists so many voters.
+/// Returns the free disk space that an import from etcd needs, given the size of its snapshot and the number of voters that etcd lists.
 #[must_use]
 pub fn import_bytes(snapshot_bytes: u64, listed: usize, intent: &Intent) -> u64 {
     let copies = if intent.founds_alone(listed) { 1 } else { 2 };
     copies * (snapshot_bytes + intent.segment_bytes + FOUNDER_BYTES)
 }
 
-/// Refuses a founder that could not write its copy in `dir` again. After its vote, etcd cannot start here, and the
-/// founder must write that copy.
+/// Checks that there is enough free space to write the restored data in `dir` a second time.
+///
+/// An initial member must rewrite that data once the cluster is chosen. By then it has voted, and etcd can no longer start on this directory, so a lack of space must be detected earlier.
 pub(super) fn check_room(files: &impl Files, dir: &str, intent: &Intent) -> Result<(), Refusal> {
     let names = files.names(dir)?.into_iter().filter(|name| is_data(name));
     let copy_bytes: u64 =

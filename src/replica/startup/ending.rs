@@ -1,4 +1,4 @@
-//! Records in the data directory how a server has ended, so that its next start continues from there.
+//! Records in the data directory why a replica has stopped, so that the next start continues from there.
 
 use std::io;
 
@@ -11,11 +11,10 @@ use crate::replica::action::{AfterRemoval, Ending};
 use crate::storage::Identity;
 use crate::types::NodeId;
 
-/// Records the ending of the server `node`, which writes no more. Returns the quarantine with its data, if it
-/// gets one.
+/// Updates the data directory after the server `node` has stopped writing to it. Returns the path of the quarantine directory, if its files were quarantined.
 ///
 /// # Errors
-/// When the directory cannot be written. The next start continues, or the server meets its ending again.
+/// When the directory cannot be written. The next start then finishes the change, or the server runs into the same shutdown reason again.
 pub fn end(
     files: &mut impl Files,
     home: Home,
@@ -35,12 +34,12 @@ pub fn end(
         }
         Ending::Superseded(text) => supersede(files, home, text)?,
         Ending::Founded(founded) => {
-            // A member that starts etcd again must not have entered a cluster.
+            // Write the guard file before recording the cluster. Once this member has entered the new cluster, etcd must not be able to start on the directory.
             guard(files, home)?;
             files.replace(&home.path(layout::FOUNDED), founded.encode())?;
         }
         Ending::Blank(cluster) => {
-            // Quarantines and gossip rely on a node id never changing its cluster.
+            // Draw a new node id, because quarantines and gossip assume that a node id never changes its cluster.
             let identity = Identity { node: NodeId(Prng::new(node.0).next_u64().max(1)), cluster };
             Successor::blank(identity)
                 .stage(files, home, segment_bytes)
@@ -50,13 +49,13 @@ pub fn end(
     Ok(None)
 }
 
-/// Refuses later starts with this text, or with none if the disk is full.
+/// Writes the marker file that prevents a fenced member from starting. It contains `text` for the operator, or is empty if the disk is full.
 pub(super) fn supersede(files: &mut impl Files, home: Home, text: String) -> io::Result<()> {
     let path = home.path(layout::SUPERSEDED);
     files.replace(&path, text).or_else(|_| files.set(&path))
 }
 
-/// Lets a superseded member start again. Returns false if the home has none.
+/// Removes the fence, so that the member can start again. Returns false if it was not fenced.
 ///
 /// # Errors
 /// When the directory cannot be written.
@@ -67,7 +66,7 @@ pub fn resume(files: &mut impl Files, home: Home) -> io::Result<bool> {
     Ok(was_superseded)
 }
 
-/// Records that the store has been within its quota.
+/// Records that the store has been within its quota, so that later starts enforce the quota whatever the size of the store.
 ///
 /// # Errors
 /// When the directory cannot be written.

@@ -1,4 +1,4 @@
-//! Defines the interface to a data directory with its folders, and durable changes of small files in it.
+//! Defines the file system interface to a data directory, and helpers that change small files in it durably.
 
 use std::error::Error;
 use std::io::{self, ErrorKind};
@@ -8,39 +8,38 @@ use bytes::Bytes;
 use crate::storage::{Disk, DiskOp, FileName, SnapshotPart};
 use crate::types::{Seat, ServerInfo};
 
-/// The most bytes of a mark. The largest has a configuration.
+/// The maximum size of a marker file. The largest marker contains a Raft configuration.
 const MAX_MARK_BYTES: usize = 8 << 20;
 
 /// The reason why a backup cannot be read or written.
 pub type BoxedError = Box<dyn Error + Send + Sync>;
 
-/// One change of a data directory. A crash may lose any name that no later
-/// [`SyncDir`](FileOp::SyncDir) of its folder covers.
+/// One change to a data directory. A crash may undo the creation, renaming or removal of a name until a later [`SyncDir`](FileOp::SyncDir) of its folder.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FileOp {
-    /// Creates a folder that does not exist, in one that does.
+    /// Creates a folder. The folder must not exist yet, and its parent must exist.
     MakeDir(String),
     /// Creates or replaces a file, and makes its bytes durable.
     Put(String, Bytes),
-    /// Renames a file or a folder. A file replaces another one.
+    /// Renames a file or a folder. An existing file at the new path is replaced.
     Rename {
         /// The old path.
         from: String,
         /// The new path.
         to: String,
     },
-    /// Removes a file, or a folder with all in it.
+    /// Removes a file, or a folder with all its contents.
     Remove(String),
-    /// Makes the names in a folder durable.
+    /// Syncs a folder, which makes its directory entries durable.
     SyncDir(String),
-    /// Executes an op of storage in a folder.
+    /// Executes a disk operation of the storage layer in a folder.
     Storage(String, DiskOp),
 }
 
-/// A data directory. Paths are relative to it and have `/`; the empty one is the directory itself.
+/// Access to the files of a data directory. Paths are relative to it and use `/` as the separator; the empty path is the directory itself.
 ///
 /// # Errors
-/// Each method returns the error of the system, which is `NotFound` for a missing path.
+/// Each method returns the operating system's error, which is `NotFound` for a missing path.
 #[allow(clippy::missing_errors_doc, reason = "the trait describes them")]
 pub trait Files {
     /// Returns the names in a folder, in any order.
@@ -52,44 +51,43 @@ pub trait Files {
     /// Reads `len_bytes` at `offset`, or fewer if the file ends before.
     fn read_at(&self, path: &str, offset: u64, len_bytes: usize) -> io::Result<Vec<u8>>;
 
-    /// Returns whether this process could write a file. The default suits a disk without permissions.
+    /// Returns whether this process may write the file. The default implementation is for simulated disks, which have no permissions.
     fn is_writable(&self, _path: &str) -> bool {
         true
     }
 
-    /// Returns the free space.
+    /// Returns the free space on the directory's file system.
     fn free_bytes(&self) -> u64;
 
-    /// Executes an op, and blocks until it is done.
+    /// Executes `op`, and blocks until it is complete.
     fn execute(&mut self, op: &FileOp) -> io::Result<()>;
 
-    /// Describes the files of etcd in `member`, if there are any.
+    /// Describes etcd's files in the `member` folder, if there are any.
     fn etcd(&self) -> io::Result<Option<EtcdFiles>>;
 
-    /// Describes the etcd that has run there, unless its files are missing or damaged.
+    /// Describes the etcd member that has run on this directory, or returns `None` if its files are missing or corrupt.
     fn etcd_member(&self) -> io::Result<Option<EtcdMember>>;
 
-    /// Reads what `etcdutl` has restored there, or a frozen etcd has left.
+    /// Reads etcd's database for an import: either a restore by `etcdutl`, or the data of an etcd that `mokv migrate freeze` has frozen.
     fn import(&self) -> Result<Backup, BoxedError>;
 }
 
 /// The files of etcd in a data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EtcdFiles {
-    /// `etcdutl` has restored them, and no etcd has served them.
+    /// `etcdutl` has restored these files, and etcd has not run on them since.
     pub is_restored: bool,
-    /// A checksum of the keys in the high half, and one of the log in the low half. A missing
-    /// part has 0.
+    /// A checksum of etcd's keys in the high 32 bits, and a checksum of its log in the low 32 bits. A half is 0 if that part is missing.
     pub fingerprint: u64,
-    /// Their log is newer than the `identity` in [`Home::Top`](super::Home::Top), which each start of 0.3.0 touches.
+    /// etcd's log was modified after the `identity` file [at the top of the data directory](super::Home::Top). Release 0.3.0 touches that file at each start.
     pub is_newer: bool,
-    /// That home has no `log-end` as new as its `identity`, so release 0.3.0 may have started last.
+    /// Release 0.3.0 may have started last, and ignored these files: the top of the data directory has no `log-end` file that is as new as its `identity`.
     pub may_be_ignored: bool,
-    /// The log is in `--wal-dir`, so a fingerprint of a restore or of release 0.4.0 lacks it.
+    /// etcd's log is in a separate `--wal-dir`. A fingerprint that a restore or release 0.4.0 has recorded does not cover such a log.
     pub has_outer_log: bool,
 }
 
-/// A stopped member of etcd.
+/// A stopped etcd member, as its files describe it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EtcdMember {
     /// Its member id.
@@ -98,14 +96,14 @@ pub struct EtcdMember {
     pub urls: Vec<String>,
     /// The peer addresses of the other members in its database.
     pub others: Vec<String>,
-    /// It votes, its database has the alarm of `mokv migrate freeze`, and its log does not lift that.
+    /// The member is frozen for a migration: it is a voter, its database has the alarm that `mokv migrate freeze` raises, and its log does not clear that alarm.
     pub is_frozen: bool,
 }
 
 /// The parts of a snapshot, from its header to its footer.
 pub type Parts = Box<dyn Iterator<Item = Result<SnapshotPart, BoxedError>> + Send>;
 
-/// The state that a restore writes.
+/// The state that a restore or an import writes into a data directory.
 pub struct Backup {
     /// The keys, leases and users.
     pub parts: Parts,
@@ -113,16 +111,16 @@ pub struct Backup {
     pub origin: u64,
     /// The size of the backup.
     pub bytes: u64,
-    /// The number of voters in the database of etcd, or 0.
+    /// The number of voters that etcd's database lists, or 0 if the source lists none.
     pub listed: usize,
-    /// The other members, as reservations.
+    /// The other members of the cluster, as reserved member entries.
     pub others: Vec<Seat>,
-    /// The member id of the frozen etcd whose data this is, or 0.
+    /// The etcd member id, if the data comes from a frozen etcd. Otherwise 0.
     pub etcd_id: u64,
 }
 
 impl EtcdMember {
-    /// Notes a server that has asked at this member's address, if the database names no other one.
+    /// Records the sender of a request as a peer to ask, if etcd's database lists no other member and the sender has a leader.
     pub(super) fn meet(&mut self, asker: ServerInfo) {
         if self.others.is_empty() && asker.has_leader() {
             self.others.push(asker.peer_addr);
@@ -135,17 +133,20 @@ impl EtcdFiles {
         self.fingerprint >> 32 != 0
     }
 
-    /// Returns whether each part is as it was at `recorded`, or deleted.
+    /// Returns whether etcd's keys and its log each either match the `recorded` fingerprint or have been deleted.
     pub(super) fn is_unchanged(self, recorded: u64) -> bool {
         let halves = [u64::from(u32::MAX), !u64::from(u32::MAX)];
-        let unrecorded = usize::from(self.has_outer_log && recorded as u32 == 0);
-        halves[unrecorded..]
+        // Skip the log's half if the log is in `--wal-dir` and the recorded fingerprint does not cover it.
+        let skips_log = self.has_outer_log && recorded as u32 == 0;
+        let first_half = usize::from(skips_log);
+
+        halves[first_half..]
             .iter()
             .all(|half| [0, recorded & half].contains(&(self.fingerprint & half)))
     }
 }
 
-/// One folder, as storage reads it.
+/// Presents one folder of a data directory as the `Disk` that the storage layer reads.
 #[derive(Debug)]
 pub struct Folder<'a, F>(pub &'a F, pub &'a str);
 
@@ -175,9 +176,9 @@ fn split(path: &str) -> (&str, &str) {
     path.rsplit_once('/').unwrap_or(("", path))
 }
 
-/// Reads that tolerate missing paths, and changes that are durable when they return.
+/// File helpers for a start. Reads tolerate missing paths, and changes are durable when they return.
 pub(super) trait Durable: Files {
-    /// Returns the sorted names in a folder. A missing one has none.
+    /// Returns the sorted names in a folder, or none if the folder does not exist.
     fn names(&self, dir: &str) -> io::Result<Vec<String>> {
         let mut names = match self.list(dir) {
             Err(it) if matches!(it.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
@@ -215,7 +216,7 @@ pub(super) trait Durable: Files {
         self.sync(parent)
     }
 
-    /// Creates an empty file. That needs no free block.
+    /// Creates an empty file durably. An empty file needs no data block, so this also works on a full disk.
     fn set(&mut self, path: &str) -> io::Result<()> {
         let dir = split(path).0;
         self.make_dirs(dir)?;
@@ -223,7 +224,7 @@ pub(super) trait Durable: Files {
         self.sync(dir)
     }
 
-    /// Gives a file these contents, all or none.
+    /// Creates or replaces a file atomically and durably, by writing a temporary file and renaming it.
     fn replace(&mut self, path: &str, bytes: impl Into<Bytes>) -> io::Result<()> {
         let part = format!("{path}.part");
         self.execute(&FileOp::Put(part.clone(), bytes.into()))?;
@@ -240,7 +241,7 @@ pub(super) trait Durable: Files {
         Ok(())
     }
 
-    /// Moves the files and folders whose name `is_moved` from one folder to another.
+    /// Moves the files and folders whose names satisfy `is_moved` from one folder to another.
     fn move_all(
         &mut self,
         from: &str,

@@ -1,4 +1,4 @@
-//! Stages the data of one member as the first state of a new cluster.
+//! Performs a forced recovery: stages the data of one member as the initial state of a new single-member cluster.
 //!
 //! The cluster and the member get new ids, so the former members cannot join with their logs.
 
@@ -15,8 +15,7 @@ use super::table::Intent;
 use crate::prng::Prng;
 use crate::types::{Bump, NodeId, Predecessor, Revision, Roster};
 
-/// Stages all that the member has in its log, committed or not. Returns the revision of the new cluster, which
-/// follows from the wall clock `unix_ms`.
+/// Stages the state that results from the member's whole log, including entries that may not be committed. Returns the first revision of the new cluster, which is derived from the wall-clock time `unix_ms`.
 pub(super) fn stage_log(
     files: &mut impl Files,
     survivor: &ForceCheck,
@@ -40,7 +39,7 @@ pub(super) fn stage_log(
     stage(files, (home, NodeId(last.node)), member, intent)
 }
 
-/// Stages the backup with which release 0.3.0 has begun to force the member `old`.
+/// Finishes a forced recovery of the member `old` that release 0.3.0 began, by staging the backup file that it left behind.
 pub(super) fn stage_backup(
     files: &mut impl Files,
     (home, old): (Home, NodeId),

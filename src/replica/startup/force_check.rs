@@ -1,17 +1,12 @@
-//! Asks the other members whether their cluster still works, before a new one is forced.
+//! Checks, before a forced recovery, that the other members no longer have a working cluster.
 //!
-//! Every answer counts, and later silence undoes none. The server answers as a member meanwhile, so emptied
-//! servers found no cluster.
+//! Every response counts, even if its sender stops responding later. Meanwhile this server responds as a member, so that servers whose disks were emptied do not bootstrap a new cluster.
 //!
-//! Of members that are forced together, the one with the latest log goes on. The others wait for its verdict, because
-//! it may yet find that the cluster works. If they had stopped for good by then, that cluster could lack its majority.
+//! If several members are forced at the same time, the one with the newest log proceeds. The others wait for its decision, because it may still find that the cluster works. If they had stopped for good by then, that cluster could lack its majority.
 //!
-//! `mokv recover` has stricter rules, and a member that they refuse runs as before (`membership/recovery.rs`).
+//! `mokv recover` has stricter rules, and a member that fails them keeps running in its old cluster (`membership/recovery.rs`).
 //!
-//! A refusal spends the flag, so that a later restart cannot force a cluster by surprise. At later
-//! starts, a member whose cluster works runs as an ordinary one. A member is fenced if a peer was
-//! forced, or if the rival that it waits for is silent for 30 s. A directory at a new address may
-//! be a copy, so any objection of a peer fences it until `mokv resume`.
+//! A rejection marks `force-new-cluster` as spent, so that a later restart cannot force a cluster by surprise. At later starts, a member whose cluster works runs normally. A member is fenced if a peer was forced, or if the competing member that it waits for is silent for 30 s. A directory at a new address may be a copy, so it is fenced until `mokv resume` whenever a peer's response blocks the recovery.
 
 use std::collections::BTreeSet;
 
@@ -34,44 +29,44 @@ use crate::types::{
     StateReply, StateRequest, StoredLog, Term,
 };
 
-/// The silence after which a rival counts as forced. A supervisor restarts one that was refused within this time.
+/// A competing member that has been silent for this long is assumed to have forced its new cluster. If its recovery had been rejected, its supervisor would have restarted it within this time.
 const RIVAL_SILENCE_MS: u64 = 30_000;
 
-/// A member that is forced, unless the others object.
+/// The poll of the other members that precedes a forced recovery. The recovery proceeds unless a response blocks it.
 #[derive(Debug)]
 pub(super) struct ForceCheck {
     pub(super) home: Home,
     pub(super) log: Recovered<StoredLog>,
     pub(super) configuration: Configuration,
-    /// The end of the log.
+    /// The ids of this member and the position of its last log entry, which the new cluster records as its predecessor.
     pub(super) last: Predecessor,
     own: ServerInfo,
     state: MemberState,
     pub(super) advertised: Advertised,
     standing: Standing,
-    /// The addresses to ask beside the seeds.
+    /// The addresses of the members to poll, in addition to the seeds.
     pub(super) members: Vec<String>,
-    /// The members that have answered, and are not being forced.
+    /// The members that have responded, and are not attempting a forced recovery themselves.
     running: BTreeSet<NodeId>,
     rivals: Option<Rivals>,
-    /// The answers, if `mokv recover` has ordered this force.
+    /// The collected responses, if `mokv recover` has ordered this recovery. `None` for `force-new-cluster`.
     survivors: Option<Survivors>,
     refusal: Option<Refusal>,
     end_ms: Option<u64>,
 }
 
-/// The members that are being forced too, and have all that this one has.
+/// The other members that are attempting a forced recovery too, and whose logs are at least as new as this member's. They take precedence.
 #[derive(Debug, Default)]
 struct Rivals {
     ids: BTreeSet<NodeId>,
-    /// The name of the last one that has answered.
+    /// The name of the competing member that responded last.
     name: String,
-    /// The time of the first judgement since that answer.
+    /// The time of the first evaluation after that member's response. Their silence is measured from here.
     heard_ms: Option<u64>,
 }
 
 impl ForceCheck {
-    /// Begins the check for the member of a decision. Returns `None` if the server has no cluster.
+    /// Starts the check for the member in the directory that the decision describes. Returns `None` if that server has no cluster.
     pub(super) fn new(
         files: &impl Files,
         Decision { state, advertised, standing, log, .. }: Decision,
@@ -83,9 +78,10 @@ impl ForceCheck {
         let found = remains(&disk).map_err(unrecovered)?;
         let (Some(id), Some(Some(cluster))) = (found.node, found.cluster) else { return Ok(None) };
         let log = log.map_err(unrecovered)?.ok_or_else(Refusal::nothing_to_force)?;
+
         let last = log.last();
         let (Index(index), Term(term)) = last.ok_or_else(Refusal::nothing_to_force)?;
-        // The revision is known only once the log is applied.
+        // The revision is known only once the log is applied, so it is filled in when the new cluster is staged.
         let last = Predecessor { cluster: cluster.0, node: id.0, index, term, revision: 0 };
         let own_log = MemberLog { cluster: cluster.0, node: id.0, end: LogEnd { term, index } };
         if intent.recovery.is_some_and(|order| order.log != own_log) {
@@ -97,7 +93,7 @@ impl ForceCheck {
         let others = configuration.members.iter().filter(|(other, _)| **other != id && !is_apart);
         let members = others.map(|(_, member)| member.peer_addr.clone()).collect();
 
-        // No restored copy may take it for its own cluster.
+        // Report no backup hash, so that a restored server does not take this cluster for the one created from its backup, and join it.
         let state = MemberState {
             origin: 0,
             forcing: Some(last),
@@ -126,7 +122,7 @@ impl ForceCheck {
         self.own.in_state(ServerState::Member(self.state.clone()))
     }
 
-    /// Returns the reply of this server to any request.
+    /// Returns the response that this server sends to every state request during the check.
     pub(super) fn reply(&self) -> Bytes {
         StateReply::from(self.describe()).into_bytes()
     }
@@ -142,7 +138,7 @@ impl ForceCheck {
         found.addrs().into_iter().map(|addr| (addr.clone(), request.clone())).collect()
     }
 
-    /// Handles the request of another server, and returns the reply.
+    /// Handles another server's state request, and returns the response.
     pub(super) fn asked(&mut self, request: &StateRequest) -> Bytes {
         self.meet(&request.from, request.former_addr.is_some());
         self.reply()
@@ -152,7 +148,7 @@ impl ForceCheck {
         self.meet(&reply.from, false);
     }
 
-    /// Notes the objection that follows from the state of another server, if there is one.
+    /// Records the state of another server, and whether it blocks the forced recovery.
     fn meet(&mut self, server: &ServerInfo, is_displaced: bool) {
         if let Some(survivors) = &mut self.survivors {
             return survivors.meet(server);
@@ -189,13 +185,13 @@ impl ForceCheck {
             return;
         };
 
-        // A cluster that works refuses the other forced members too, so they supersede nothing.
+        // Never overwrite the finding that the cluster works. It will also make the other members' forced recoveries fail, so they are no reason to fence this member.
         if self.refusal.as_ref().is_none_or(|earlier| earlier.remedy != Remedy::Unforce) {
             self.refusal = Some(refusal);
         }
     }
 
-    /// Refuses the force or decides on it, if that is due.
+    /// Evaluates the responses so far. Returns an error if they block the forced recovery, and otherwise marks it as decided once the polling period is over.
     pub(super) fn judge(&mut self, now_ms: u64) -> Result<(), Refusal> {
         if let Some(survivors) = &self.survivors {
             survivors.judge(&self.describe(), &self.configuration).map_err(Refusal::failed)?;
@@ -204,7 +200,7 @@ impl ForceCheck {
         let is_over = self.end_ms.is_some_and(|end_ms| now_ms >= end_ms);
         let refusal = self.refusal.take_if(|it| is_over || it.remedy == Remedy::Unforce);
         if let Some(refusal) = refusal.or_else(|| self.rivals.as_mut()?.refusal(now_ms)) {
-            // Even without `confirm-moves`, the copy of a drill must not go on to run as the member.
+            // Fence a moved directory even without `confirm-moves`. It may be a copy for a recovery drill, which must not go on to run as the original member.
             let has_moved = matches!(self.standing, Standing::Moved | Standing::Accepted);
             return Err(if has_moved { refusal.of_copy() } else { refusal });
         }
@@ -221,8 +217,7 @@ impl ForceCheck {
 }
 
 impl Rivals {
-    /// Returns the refusal once they have been silent for long. One of them may then serve a new cluster behind a
-    /// partition, so this member must neither begin another nor go on in the old one.
+    /// Returns the error that fences this member, once the competing members have been silent for too long. One of them may then be serving a new cluster behind a partition, so this member must neither force another cluster nor continue in the old one.
     fn refusal(&mut self, now_ms: u64) -> Option<Refusal> {
         let is_silent = now_ms >= *self.heard_ms.get_or_insert(now_ms) + RIVAL_SILENCE_MS;
         let finding = "is being forced too, and has all that this one has";

@@ -1,7 +1,6 @@
-//! Recognizes data of other programs that no start reads, although the operator probably expects it to be served.
+//! Detects data of other programs in the data directory. The server does not read that data, although the operator probably expects it to be served.
 //!
-//! Bitnami's etcd has its data in `DATA_DIR/data`, and the Go program in `DATA_DIR/raft`. The server changes neither, and
-//! warns at each start. It founds no empty cluster beside them, but still joins an existing one, and takes part in a restore.
+//! Bitnami's etcd keeps its data in `DATA_DIR/data`, and the Go program that mökv replaces keeps its data in `DATA_DIR/raft`. The server changes neither, and warns at each start. It does not bootstrap an empty cluster in such a directory, but still joins an existing cluster, and takes part in a restore.
 
 use std::io::ErrorKind;
 
@@ -9,26 +8,26 @@ use super::files::Files;
 use crate::replica::waiting::Waiting;
 use crate::storage::FileName;
 
-/// The folder of a volume in which Bitnami's image of etcd has its data directory.
+/// The folder within a volume that Bitnami's etcd image uses as its data directory.
 const NESTED: &str = "data";
-/// The log and the stable store of the Go program.
+/// The Raft log and the stable store of the Go program that mökv replaces.
 const GO_FILES: [&str; 2] = ["raft/log", "raft/stable"];
 
 /// The data of another program in a data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Foreign {
-    /// `data/member` exists.
+    /// `data/member` exists, so etcd has used `data` as its data directory.
     NestedEtcd,
-    /// A server has had `data` as its directory, as under the chart's `dataSubdirectory`.
+    /// A mökv server has used `data` as its data directory, as with the Helm chart's `dataSubdirectory`.
     NestedMember,
-    /// This user may not enter `data`. etcd closes its directory to others, and not every volume gets the pod's group.
+    /// This user may not enter `data`, so it may belong to etcd. etcd makes its directory private, and Kubernetes does not give every volume the pod's group.
     ClosedFolder,
     /// The Go program that mökv replaces has run here.
     GoProgram,
 }
 
 impl Foreign {
-    /// Looks for such data. That never fails, since a member needs none of these files.
+    /// Looks for data of another program. I/O errors are ignored, because a member needs none of these files.
     pub fn find(files: &impl Files) -> Option<Foreign> {
         let exists = |path: &str| files.len_bytes(path).is_ok();
         match files.len_bytes(&format!("{NESTED}/member")) {
@@ -43,7 +42,7 @@ impl Foreign {
         }
     }
 
-    /// Names the files in the data directory `dir`, for an operator.
+    /// Describes, for an operator, what was found in the data directory `dir`.
     #[must_use]
     pub fn describe(self, dir: &str) -> String {
         let dir = dir.trim_end_matches('/');
@@ -59,7 +58,7 @@ impl Foreign {
         }
     }
 
-    /// Returns the reason why a server in `dir` founds no empty cluster.
+    /// Returns the reason why a server in `dir` must not bootstrap an empty cluster.
     ///
     /// The clients of the other program would take that cluster for theirs, and find their keys gone.
     pub(super) fn bootstrap_ban(self, dir: &str) -> Waiting {

@@ -1,13 +1,8 @@
-//! Asks the cluster whether a server with damaged data may quarantine it, and copy it from the others.
+//! Asks the cluster whether a server with corrupt data may *heal*: quarantine its files, and copy the data from the other members.
 //!
-//! The damaged files may be the last copy, so the server gives up, and changes nothing, if no leader answers
-//! within `heal-timeout`. Each answer that the request is pending, as while another member heals, restarts
-//! that time, up to twenty timeouts in all. A server that knows no other member gives up after 2 s.
-//! One that may be a copy at the address of its original first waits until another server reaches it (`standing`).
+//! The corrupt files may be the last copy of the data. So if no leader responds within `heal-timeout`, the server gives up and changes nothing. Each response that the request is pending, as while another member heals, restarts that timeout, up to twenty timeouts in all. A server that has the address of no other member gives up after 2 s. A server that may be a copy with the address of its original first waits until another server [reaches it](super::standing).
 //!
-//! A server that gives up exits with 1 if it found the damage at its start, and with 74 if it found
-//! it later. It also exits with 74, and keeps its quarantined files, if the disk fills during the
-//! copy.
+//! A server that gives up exits with code 1 if it found the corruption at its start, and with 74 if it found it later. It also exits with 74, and keeps its quarantined files, if the disk fills up while it copies the data.
 
 use std::collections::BTreeSet;
 
@@ -20,40 +15,40 @@ use crate::replica::seeds::Seeds;
 use crate::storage::{Identity, Remains};
 use crate::types::{ClusterId, Format, HealAnswer, HealReply, HealRequest, NodeId};
 
-/// The time for which a server that knows no other one waits for a member's gossip.
+/// How long a server that has no address of another server waits for a member's gossip, before it gives up healing.
 const ALONE_MS: u64 = 2_000;
-/// A leader that works on a request extends its timeout, up to this many times as long.
+/// Each pending response from the leader restarts the heal timeout. The total wait is limited to this many timeouts.
 const MAX_TIMEOUTS: u64 = 20;
-/// The most addresses that a server learns from replies, and the most from gossip.
+/// The maximum number of addresses that the server learns from responses, and separately from gossip.
 const MAX_LEARNED: usize = 2 * MAX_MEMBERS;
 
-/// The request of a damaged server.
+/// Sends the heal request of a server with corrupt data, and retries until it is granted, rejected or timed out.
 #[derive(Debug, Default)]
 pub(super) struct HealRequester {
     request: HealRequest,
-    /// The addresses at which this server would ask itself.
+    /// This server's own addresses, which it skips if they are among its seeds.
     local: [String; 2],
     members: BTreeSet<String>,
-    /// The members must not be asked yet, because the advertised address may lead to another server.
+    /// No request may be sent yet. This server may be a copy, and its advertised address may lead to the original.
     is_unproven: bool,
-    /// The senders of gossip. They may be all that a server without seeds knows.
+    /// The addresses from which gossip has arrived. For a server without seeds, they may be the only known peers.
     heard: BTreeSet<String>,
-    /// The servers whose reply is outstanding.
+    /// The addresses with a request in flight.
     asked: BTreeSet<String>,
-    /// No other server was known at the last requests.
+    /// There was no other server to ask in the last round of requests.
     is_alone: bool,
     /// The time of the first requests.
     began_ms: Option<u64>,
     timeout_ms: u64,
-    /// The last time at which a leader worked on the request.
+    /// The last time at which a leader responded that the request is pending. The timeout is measured from here.
     pending_ms: u64,
-    /// The reason in the last reply.
+    /// The reason that the last response gave for not granting the request.
     reason: Option<String>,
     outcome: Option<Result<Identity, String>>,
 }
 
 impl HealRequester {
-    /// Begins to ask for the return as `node`, whose disk has `free_bytes` beside the `remains`.
+    /// Prepares the request to rejoin under the new id `node`. `remains` is what is still readable in the corrupt files, and `free_bytes` is the free disk space.
     pub(super) fn new(
         node: NodeId,
         intent: &Intent,
@@ -62,7 +57,7 @@ impl HealRequester {
         remains: Remains,
         free_bytes: u64,
     ) -> Self {
-        // The leader would take a copy with the stored address for its original.
+        // A moved server sends its configured address, not the stored one. With the stored address, the leader would take a copy for the original.
         let has_moved = standing == Standing::Moved;
         let server = intent.server(if has_moved { &intent.peers.addr } else { &advertised.addr });
         let listed = remains.node.filter(|id| remains.configuration.contains(*id));
@@ -71,6 +66,7 @@ impl HealRequester {
         let members = remains.configuration.members.into_iter();
         let others = members.filter(|(id, _)| Some(*id) != remains.node);
         let members = BTreeSet::from_iter(others.map(|(_, member)| member.peer_addr));
+
         HealRequester {
             request: HealRequest {
                 node: node.0,
@@ -97,22 +93,26 @@ impl HealRequester {
         self.members.iter().cloned().collect()
     }
 
-    /// Notes that another server has sent something to the address of this one.
+    /// Records that another server has reached this server, which shows that the advertised address leads here.
     pub(super) fn reached(&mut self) {
         self.is_unproven = false;
     }
 
-    /// Notes the sender of a gossip packet.
+    /// Records the sender of a gossip packet as a server to ask.
     pub(super) fn heard_from(&mut self, addr: String) {
         self.reached();
         if self.heard.len() < MAX_LEARNED {
-            self.is_alone &= !self.heard.insert(addr);
+            let is_new = self.heard.insert(addr);
+            if is_new {
+                self.is_alone = false;
+            }
         }
     }
 
-    /// Returns the push-pulls to send, given the addresses of the seeds and the members.
+    /// Returns the heal requests to send, given the resolved addresses of the seeds and the members.
     pub(super) fn requests(&mut self, seeds: &Seeds, now_ms: u64) -> Vec<(String, Bytes)> {
-        self.pending_ms = self.pending_ms.max(*self.began_ms.get_or_insert(now_ms));
+        let first_request_ms = *self.began_ms.get_or_insert(now_ms);
+        self.pending_ms = self.pending_ms.max(first_request_ms);
         if self.is_unproven {
             return Vec::new();
         }
@@ -128,7 +128,7 @@ impl HealRequester {
         idle.map(|addr| (addr.clone(), self.request.to_bytes())).collect()
     }
 
-    /// Handles the reply to a request, or `None` if it failed.
+    /// Handles the response of the server at `from` to a heal request. `None` means that the request failed.
     pub(super) fn replied(&mut self, from: &str, reply: Option<Bytes>, now_ms: u64) {
         self.asked.remove(from);
         let Some(reply) = reply.and_then(|bytes| HealReply::from_bytes(&bytes)) else { return };
@@ -136,6 +136,7 @@ impl HealRequester {
         let HealReply { reason, cluster, members, .. } = reply;
         self.members
             .extend(members.into_iter().take(MAX_LEARNED.saturating_sub(self.members.len())));
+
         match answer {
             HealAnswer::Granted if cluster != 0 => {
                 let node = NodeId(self.request.node);
@@ -149,8 +150,7 @@ impl HealRequester {
         }
     }
 
-    /// Returns the identity with which the server may start afresh, or the reason why it may not.
-    /// Returns `None` while that is open.
+    /// Returns the new identity if the leader has granted the request, or the reason why the server cannot heal. Returns `None` while the request is undecided.
     pub(super) fn outcome(&self, now_ms: u64) -> Option<Result<Identity, String>> {
         let waited_ms = now_ms.saturating_sub(self.began_ms?);
         let is_late = now_ms.saturating_sub(self.pending_ms) >= self.timeout_ms

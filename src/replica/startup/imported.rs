@@ -1,11 +1,8 @@
-//! Records which files of etcd a member has taken over.
+//! Records which of etcd's files a member has imported, so that later starts can detect whether etcd has written to them since.
 //!
-//! A directory of etcd is *frozen* if it has the alarm of `mokv migrate freeze`. A database without keys and without a log
-//! counts as empty. A member that has missed the freeze copies the data from the new cluster.
+//! An etcd data directory is *frozen* if it has the alarm that `mokv migrate freeze` raises. A database without keys and without a log counts as empty. A member that has missed the freeze copies the data from the new cluster.
 //!
-//! Until a member has voted for the new cluster, etcd can start on its directory again, and be frozen later. A member of
-//! etcd 3.4 may be refused after that second freeze; the remedy is to thaw etcd, write any key, and freeze it again. If
-//! `member/mokv` outlasts such a rollback, the next migration moves it to `member/mokv/left-ID`, where it stays.
+//! Until a member has voted for the new cluster, etcd can start on its directory again, and be frozen again later. A member of etcd 3.4 may fail to start after that second freeze; the remedy is to thaw etcd, write any key, and freeze it again. If `member/mokv` still exists after such a rollback, the next migration moves it to `member/mokv/left-ID`, where it stays.
 
 use std::io;
 
@@ -15,13 +12,14 @@ use super::stage::guard;
 use super::state::Directory;
 use super::switch;
 
-/// Returns the mark that says that a member has the data of the etcd beside it.
+/// Returns the contents of the `imported` marker file: the fingerprint of etcd's files in the directory, or 0 if there are none.
 pub(super) fn import_record(state: &Directory) -> Vec<u8> {
     state.etcd.map_or("0\n".into(), |etcd| format!("{:016x}\n", etcd.fingerprint).into())
 }
 
-/// Lets later starts notice new files of etcd in a directory of release 0.3.0, and keeps etcd out of one
-/// whose guard was deleted. Behind a guard, a member renames the database that it began with.
+/// Updates the files that relate this member to an etcd in the same data directory.
+///
+/// For a member in `member/mokv`, restores the guard file that stops etcd from starting, and renames etcd's outdated database. For a member at the top of the directory, as release 0.3.0 left it, records the fingerprint of etcd's files, so that later starts detect new ones.
 pub(super) fn remember_etcd(
     files: &mut impl Files,
     state: &Directory,
@@ -32,7 +30,7 @@ pub(super) fn remember_etcd(
     } else if state.home == Home::Member {
         guard(files, state.home)?;
         let [from, to] = [layout::DATABASE, layout::OUTDATED_DATABASE].map(String::from);
-        // etcd creates an empty database before it meets the guard.
+        // A failed start of etcd creates an empty database before the guard file stops it. Delete that one, so that it does not overwrite the renamed original.
         let has_keys = state.etcd.is_some_and(EtcdFiles::has_keys);
         if state.restored.is_none() && files.has(&from)? {
             if !has_keys && files.has(&to)? {
@@ -42,7 +40,8 @@ pub(super) fn remember_etcd(
         }
         return Ok(());
     }
-    // A `member` that seems empty may be one that this user cannot read.
+
+    // A `member` folder that appears empty may just be unreadable for this user, so it does not prove that etcd has no files.
     let is_known = state.etcd.is_some() || preferred == Home::Member && !files.has("member")?;
     let has_outer_log = state.etcd.is_some_and(|etcd| etcd.has_outer_log);
     if state.traces.has_imported || has_outer_log || is_known && !files.has(layout::IMPORTED)? {

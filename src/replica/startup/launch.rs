@@ -1,4 +1,4 @@
-//! Defines the results of a start: the state for its replica, and the events for the log.
+//! Defines the results of a start: the initial state of the replica, and the events to log.
 
 use super::address::Advertised;
 use super::layout::Home;
@@ -7,58 +7,58 @@ use crate::replica::config::StartFacts;
 use crate::storage::{DiskOp, FileName, Storage};
 use crate::types::{ClusterId, Index, NodeId, Revision};
 
-/// All that the replica of a start needs.
+/// Everything that is needed to create the replica, once a start has prepared the data directory.
 #[derive(Debug)]
 pub struct Launch {
-    /// The folder of its files.
+    /// The folder that contains the member's files.
     pub home: Home,
-    /// Its address for peers.
+    /// The peer address that the replica advertises.
     pub advertised: Advertised,
-    /// The findings for its configuration.
+    /// What the start has found out about the directory and the machine, for the replica's configuration.
     pub facts: StartFacts,
-    /// Its storage.
+    /// The storage layer's state for the recovered or newly created files.
     pub storage: Storage,
-    /// Must be durable before the server sends any message.
+    /// The disk operations that create or repair the files. They must be durable before the server sends any message.
     pub first_ops: Vec<DiskOp>,
-    /// Its log.
+    /// The recovered Raft state and log.
     pub recovered: raft::Recovered,
-    /// Addresses of other servers, beside the configured seeds.
+    /// The addresses of other servers to use as seeds, in addition to the configured seeds.
     pub seeds: Vec<String>,
-    /// It has no cluster, and founds none.
+    /// The directory has belonged to a cluster before and has none now, so the server may join a cluster but not bootstrap one.
     pub is_former_member: bool,
     /// The outcome of `mokv recover`: the first revision of the new cluster, or the reason why there is none.
     pub recovery: Option<Result<Revision, String>>,
 }
 
-/// An event of a start, for the log.
+/// An event during a start, which the driver logs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Note {
-    /// It has staged the data of etcd, at this revision and for this many members.
+    /// etcd's data was staged for an import, at this revision and for this many members.
     Imported(Revision, usize),
-    /// It has missed the freeze of etcd, and this cluster reserves its seat.
+    /// The server missed the freeze in a migration from etcd, and joins this cluster, which has reserved its member id.
     Seated(ClusterId),
-    /// It keeps the data of release 0.3.0 beside an older restore.
+    /// An older restore by `etcdutl` was ignored in favour of the data of release 0.3.0.
     RestoreIgnored,
-    /// It has staged a forced cluster at this revision.
+    /// A forced recovery has staged a new cluster, at this revision.
     Forced(Revision),
-    /// `force-new-cluster` has had its verdict at an earlier start.
+    /// `force-new-cluster` is ignored, because an earlier start has already executed or rejected it.
     ForceIgnored,
-    /// A restored server belongs to this cluster. With `true`, its copy is the cluster's first state.
+    /// A restored server has become a member of this cluster. The flag is true if its restored data is the cluster's initial state.
     Adopted(ClusterId, bool),
-    /// It has moved the files of the former server into this quarantine.
+    /// The files of the previous server were moved into this quarantine directory.
     Quarantined(String),
-    /// It has found this damage, and asks to heal.
+    /// This corruption was found, and the server asks the cluster for permission to heal.
     Damaged(String),
-    /// It may not heal, for this reason.
+    /// The server may not heal, for this reason.
     CannotHeal(String),
-    /// It has moved the damaged files into this quarantine.
+    /// Healing has begun, and the corrupt files were moved into this quarantine directory.
     Healing(String),
     /// The directory has no data, and the server gets this id.
     New(NodeId),
-    /// A crash had cut the write at this offset short.
+    /// A crash had interrupted the write at this offset of this file.
     Torn(FileName, u64),
-    /// It has recovered this server, with so many entries after the snapshot at this index.
+    /// The server with this id was recovered, with this many log entries after the snapshot at this index.
     Recovered(NodeId, u64, Index),
-    /// It cannot write a mark that only later starts need.
+    /// A marker file could not be written, for this reason. Only later starts need it, so this start continues.
     Unmarked(String),
 }

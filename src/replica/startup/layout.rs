@@ -1,19 +1,19 @@
-//! Names all files of a data directory other than those of `storage`, and defines their contents.
+//! Defines the names and contents of all files in a data directory, other than those of `storage`. Most are *marker files*, which record one fact for later starts.
 //!
 //! ```text
 //!  DATA_DIR
 //!  +-- member/             etcd's folder, which its tools delete, copy and replace
-//!  |   +-- snap/, wal/     etcd's files, the guard, and the mark of a restore that was taken over
-//!  |   +-- imported        release 0.3.0 has taken the restore in this folder over
-//!  |   +-- removed         a tool has removed the member
-//!  |   +-- mokv/           the home of a member that began under etcd's flags
-//!  +-- ...                 the home of any other member
+//!  |   +-- snap/, wal/     etcd's files, the guard file that stops etcd, and the marker of an imported restore
+//!  |   +-- imported        release 0.3.0 has imported the restore in this folder
+//!  |   +-- removed         `MemberRemove` has removed the member
+//!  |   +-- mokv/           the member directory of a member that was created with etcd's flags
+//!  +-- ...                 the member directory of any other member
 //!
-//!  a home
+//!  a member directory
 //!  +-- identity, wal-<id>, ...    the files of `storage`
-//!  +-- restored, founded, ...     marks
+//!  +-- restored, founded, ...     marker files
 //!  +-- left-<node>/, ...          quarantines: the files of earlier servers
-//!  +-- mokv-incoming/             the files of the next server
+//!  +-- mokv-incoming/             the staging folder: files that are to replace the current ones
 //! ```
 
 use bytes::BytesMut;
@@ -23,63 +23,62 @@ use crate::replica::action::Founded;
 use crate::storage::FileName;
 use crate::types::{ClusterId, Configuration, NodeId};
 
-/// The home has belonged to a cluster, so its server founds no other. This is no quarantine, because
-/// operators delete those to free space.
+/// Marker file: this directory has belonged to a cluster, so its server must not bootstrap an empty one. A quarantine directory is not enough as evidence, because operators delete those to free space.
 pub(super) const FORMER_MEMBER: &str = "former-member";
-/// The server was told to join a cluster, and has none of its data yet. The file has its seeds, one on each line.
+/// Marker file: the server was configured to join a cluster, and has none of its data yet. The file lists the seeds, one per line.
 pub(super) const JOINING: &str = "joining";
-/// The data is restored, and belongs to no cluster yet: [`Restored`](crate::replica::config::Restored).
+/// Marker file: the data is restored, and belongs to no cluster yet. The file contains a [`Restored`](crate::replica::config::Restored).
 pub(super) const RESTORED: &str = "restored";
-/// The restored server knows its cluster: [`Founded`].
+/// Marker file: the restored server has bootstrapped or found its cluster. The file contains a [`Founded`].
 pub(super) const FOUNDED: &str = "founded";
-/// `force-new-cluster` has acted, or was refused.
+/// Marker file: `force-new-cluster` was executed or rejected, so later starts ignore the setting.
 pub(super) const FORCED: &str = "forced";
-/// The backup with which release 0.3.0 has begun to force a cluster.
+/// The backup file that release 0.3.0 writes during a forced recovery. If it exists, that recovery was interrupted.
 pub(super) const FORCED_BACKUP: &str = "forced.mokv";
-/// A forced cluster has replaced that of this member. The file has the text for the operator.
+/// Marker file: a forced recovery has replaced this member's cluster, so the member must not start. The file contains the message for the operator.
 pub(super) const SUPERSEDED: &str = "superseded";
-/// The fingerprint of the files of etcd whose data this member has, in hexadecimal.
+/// Marker file: this member has imported etcd's data. The file contains the fingerprint of etcd's files, in hexadecimal.
 pub(super) const IMPORTED: &str = "imported";
-/// The store has been within its quota, so the quota applies.
+/// Marker file: the store has been within its quota, so the quota is enforced from now on.
 pub(super) const QUOTA_ENFORCED: &str = "quota-enforced";
 
-/// A tool has removed the member, so no server starts.
+/// Marker file: `MemberRemove` has removed the member, so no server may start in this directory.
 pub(super) const EXPELLED: &str = "member/removed";
-/// Tells a restore that was taken over from a second one of the same backup, which replaces this folder.
+/// Marker file: the restore by `etcdutl` was imported. A second restore of the same backup replaces the folder and so deletes this marker, which makes it recognizable as new.
 pub(super) const TAKEN_OVER: &str = "member/snap/imported";
-/// The same mark of release 0.3.0. It counts only while it is empty.
+/// The marker file with which release 0.3.0 records an imported restore. It counts only while it is empty.
 pub(super) const TAKEN_OVER_EARLIER: &str = "member/imported";
-/// A file with the name of a log of etcd. It makes etcd refuse a directory whose data it would not find.
+/// The guard file, which has the name of an etcd WAL segment but invalid contents. It stops etcd from starting on a directory whose current data belongs to mökv.
 pub const GUARD: &str = "member/wal/ffffffffffffffff-0000000000000000.wal";
-/// One whole frame of 48 bytes that does not decode. etcd would repair a frame that is cut short.
+/// The contents of the guard file: one complete WAL frame of 48 bytes that does not decode. It must be complete, because etcd would repair a truncated frame and start.
 pub const GUARD_TEXT: &str = "0\0\0\0\0\0\0\0This is no log of etcd: the data is in ../mokv.\n";
 /// The database of etcd.
 pub const DATABASE: &str = "member/snap/db";
-/// Its name once it is outdated, so that no backup script copies it.
+/// The name that etcd's database gets once mökv has imported it, so that no backup script copies the outdated data.
 pub const OUTDATED_DATABASE: &str = "member/snap/db.outdated";
-/// `mv` puts a restored `member` here, if a server has created `member` again.
+/// Where etcd's database ends up if an operator moves a restored `member` folder into place with `mv`, but a server has already created `member` again.
 pub(super) const MISPLACED: &str = "member/member/snap/db";
 
-/// The folder in which the files of the next server are written.
+/// The staging folder, in which a restore, import or forced recovery writes the files that will replace the current ones.
 pub(super) const STAGED: &str = "mokv-incoming";
-/// In that folder: its files are complete. Names the quarantine for the old ones, or is empty.
+/// Marker file in the staging folder: the staged files are complete. It contains the name of the quarantine directory for the old files, or is empty if they are to be deleted.
 pub(super) const READY: &str = "ready";
-/// In that folder: the old files are gone.
+/// Marker file in the staging folder: the old files are gone, and the staged files are being moved into place.
 pub(super) const MOVING: &str = "moving";
-/// In a quarantine: not all files are moved into it yet.
+/// Marker file in a quarantine directory: not all files have been moved into it yet.
 pub(super) const INCOMPLETE: &str = "incomplete";
 
-/// The folder that has a member's files.
+/// The location of a member's files within the data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Home {
     /// The data directory itself.
     Top,
-    /// `member/mokv` in it.
+    /// `member/mokv` within the data directory, where etcd's tools delete and move it together with etcd's own files.
     Member,
 }
 
 impl Home {
-    /// Returns the path below the data directory.
+    /// Returns the path of this folder, relative to the data directory.
     #[must_use]
     pub fn dir(self) -> &'static str {
         match self {
@@ -93,14 +92,14 @@ impl Home {
     }
 }
 
-/// A folder with the files of an earlier server.
+/// A quarantine directory, which keeps the files of an earlier server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Quarantine {
-    /// This server was removed or replaced. Only the operator deletes its files, or the process that rejoins.
+    /// The server with this id was removed or replaced. Its files are deleted only by the operator, or by the same process after it has rejoined.
     Left(NodeId),
-    /// The files are damaged, and this server copies their data from the others.
+    /// The files are corrupt. The server with this id replaces them by copying the data from the other members.
     Damaged(NodeId),
-    /// This server has restored them, and copies the data of another founder instead.
+    /// The server with this id restored these files, but the cluster began with another initial member's data, which it copies instead.
     Replaced(NodeId),
 }
 
@@ -124,7 +123,7 @@ pub(super) fn is_of_storage(name: &str) -> bool {
     FileName::parse(name).is_some()
 }
 
-/// Returns whether a server writes a file or a folder with this name into its home.
+/// Returns whether a file or a folder with this name is one that mökv creates in a member directory.
 #[must_use]
 pub fn is_own(name: &str) -> bool {
     let marks = [FORMER_MEMBER, RESTORED, FOUNDED, FORCED, SUPERSEDED, IMPORTED, QUOTA_ENFORCED];
@@ -134,7 +133,7 @@ pub fn is_own(name: &str) -> bool {
         || [JOINING, FORCED_BACKUP, STAGED].contains(&name)
 }
 
-/// Returns whether a server would recover a file with this name.
+/// Returns whether a file with this name holds a member's state: its identity, hard state, log or a snapshot.
 pub(super) fn is_data(name: &str) -> bool {
     use FileName::{HardState, Identity, Segment, Snapshot};
     matches!(FileName::parse(name), Some(Identity | HardState | Segment(_) | Snapshot(_)))

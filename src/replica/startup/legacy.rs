@@ -1,17 +1,15 @@
-//! Judges a data directory in which release 0.3.0 may have run last, before the [table](super::table) does.
+//! Handles a data directory in which release 0.3.0 may have run last. These rules apply before the [general ones](super::table).
 //!
-//! That release ignores files of etcd that are older than its last start, and records nothing about them. So the
-//! times of files count here, and a copy needs `cp -a`. That release also forces a cluster by way of a backup, which a crash may leave.
+//! That release ignores etcd files that are older than its last start, and records nothing about them. So file modification times matter here, and a copy of the directory must preserve them (`cp -a`). That release also performs a forced recovery through a backup file, which a crash may leave behind.
 //!
-//! Under etcd's flags, that release keeps a member's files in `DATA_DIR`. Deleting `member` does not empty such a member,
-//! and kubeadm cannot roll it back. So `mokv doctor` advises moving the files to `member/mokv`.
+//! With etcd's flags, that release keeps a member's files directly in `DATA_DIR`. Deleting `member` does not empty such a member, and kubeadm cannot roll it back. So `mokv doctor` advises moving the files to `member/mokv`.
 
 use super::files::EtcdFiles;
 use super::refusal::Refusal;
 use super::state::{DirState, Directory, Staged};
 use super::table::{Conversion, Intent, Step};
 
-/// Returns the step that precedes those of the table, if the directory needs one.
+/// Returns the step that a directory of release 0.3.0 needs before the general rules apply, if any.
 pub(super) fn step(dir: &Directory, intent: &Intent) -> Option<Step> {
     if dir.staged != Staged::Nothing || dir.is_misplaced {
         return None;
@@ -23,7 +21,7 @@ pub(super) fn step(dir: &Directory, intent: &Intent) -> Option<Step> {
     }
 }
 
-/// Judges a restore of `etcdutl` that no member has taken over. Returns `None` if it replaces any other data.
+/// Decides what to do with a restore by `etcdutl` that has not been imported. Returns `None` if it should be imported as usual, replacing any other data.
 fn judge_restore(dir: &Directory, etcd: EtcdFiles, intent: &Intent) -> Option<Step> {
     let is_upgraded = dir.traces.is_upgraded;
     if !dir.has_data_at_top || is_upgraded && (etcd.is_newer || !etcd.may_be_ignored) {
@@ -31,7 +29,7 @@ fn judge_restore(dir: &Directory, etcd: EtcdFiles, intent: &Intent) -> Option<St
     } else if !is_upgraded && !etcd.is_newer {
         Some(Step::Convert(Conversion::IgnoreRestore))
     } else {
-        // A copy may have changed the times, or a rollback may have ignored the restore.
+        // It is unclear whether the restore or the member's data is newer: copying the directory may have changed the modification times, or a rollback to 0.3.0 may have ignored the restore.
         Some(Step::Refuse(Refusal::ambiguous_restore(&intent.data_dir)))
     }
 }

@@ -1,8 +1,6 @@
-//! Lets a restored copy without seeds listen for other servers with its backup, before it begins a cluster alone.
+//! Lets a restored server without seeds listen for other servers with the same backup, before it bootstraps a cluster alone.
 //!
-//! The first member of a cluster often has no seeds, although it is the seed of others. This wait precedes the
-//! replica, so that a single server loads its data only once. A copy that hears of a peer takes that as its seed,
-//! and goes on like any other.
+//! The first member of a cluster often has no seeds, although it is the seed of the others. This wait happens before the replica starts, so that a single server loads its data only once. If a peer makes contact, the server uses it as a seed, and takes part in the usual bootstrap.
 
 use bytes::Bytes;
 
@@ -12,12 +10,12 @@ use crate::types::{
     Acceptor, RestoredCopy, SearchState, ServerInfo, ServerState, StateReply, StateRequest,
 };
 
-/// A copy that listens.
+/// The state of a restored server without seeds, while it waits for requests from servers with the same backup.
 #[derive(Debug)]
 pub(super) struct Listening {
     own: ServerInfo,
     end_ms: u64,
-    /// The address of a server with the same backup.
+    /// The address of a server with the same backup, once one has sent a request.
     pub(super) peer: Option<String>,
 }
 
@@ -35,7 +33,7 @@ impl Listening {
         }
     }
 
-    /// Handles a request. The reply keeps empty servers from bootstrapping, and consents to no ballot.
+    /// Handles a state request. The response shows this server as restored, which keeps empty servers from bootstrapping, but does not consent to any Paxos ballot.
     pub(super) fn asked(&mut self, StateRequest { from, .. }: StateRequest) -> Bytes {
         if from.origin() == self.own.origin() && from.matches(&self.own.cluster_name) {
             self.peer = Some(from.peer_addr);

@@ -1,4 +1,4 @@
-//! Brings the marks of a home up to date, before its replica runs.
+//! Updates the marker files in a member directory before the replica runs.
 
 use std::io;
 
@@ -8,7 +8,7 @@ use super::state::Directory;
 use super::table::Intent;
 use crate::replica::config::InitialState;
 
-/// Sets and removes the marks whose state is outdated.
+/// Creates or removes marker files, so that they match the state of the directory and the settings.
 pub(super) fn update_state(
     files: &mut impl Files,
     state: &Directory,
@@ -17,7 +17,7 @@ pub(super) fn update_state(
     let is_restored = state.restored.is_some();
     for (name, is_due) in [
         (layout::FORCED, intent.settings.force_new_cluster && (state.is_forced || !is_restored)),
-        // Releases up to 0.2.0 left only a quarantine.
+        // Releases up to 0.2.0 wrote no such marker, and left only a quarantine directory. Add the marker for them.
         (layout::FORMER_MEMBER, state.is_former_member),
         (layout::RESTORED, is_restored),
         (layout::FOUNDED, false),
@@ -32,11 +32,9 @@ pub(super) fn update_state(
     Ok(())
 }
 
-/// Remembers that a server was told to join, until it has data. Returns the seeds that its settings have lost since.
+/// Records that the server was configured to join a cluster, until it has data. Returns the recorded seeds if the current settings no longer have any.
 ///
-/// Tools such as Kolla-Ansible start a server with the state `existing`, wait for its client port, and restart it
-/// without etcd's `--initial-*` flags. If it has not joined by then, its flags are those of a new cluster of one. The
-/// mark keeps it from founding that cluster.
+/// Tools such as Kolla-Ansible start a server with `--initial-cluster-state=existing`, wait for its client port, and restart it without etcd's `--initial-*` flags. If it has not joined by then, its flags describe a new single-member cluster. The marker file keeps it from bootstrapping that cluster.
 pub(super) fn update_joining(
     files: &mut impl Files,
     state: &Directory,

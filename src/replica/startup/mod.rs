@@ -1,31 +1,30 @@
-//! Takes a server from any state of its data directory to a running replica, or refuses.
+//! Takes a server from any state of its data directory to a running replica, or fails with an error that names the remedy.
 //!
 //! ```text
 //!        +────────────────────────── execute <──────────────────────────+
 //!        v                                                              |
-//!   Directory::read ──> next(state, intent) ──> finish, import, ask for a seat, force, adopt
-//!                                         ├──> open ──> Launch ──> the replica runs ──> Ending
-//!                                         |      └── damage ──> ask to heal ──> quarantine ──> Launch
-//!                                         └──> Refusal, with its remedy
+//!   read the directory ──> next step ──> finish interrupted work, import, ask to join, force, adopt
+//!                                  ├──> open ──> the replica runs ──> record why it stopped
+//!                                  |      └── corruption ──> ask to heal ──> quarantine ──> the replica runs
+//!                                  └──> error, with its remedy
 //! ```
 //!
-//! Each step changes the directory so that a crash after any [`FileOp`] leaves a state of the same table.
-//! The ops run through [`Files`], so the simulator runs this code too.
+//! Each step is crash-safe: a crash after any [`FileOp`] leaves a state that the next start recognizes and continues from. All file access goes through [`Files`], so the simulator runs this code too.
 //!
 //! | file | what it does |
 //! |---|---|
-//! | `layout`, `state` | name the files, and read their state |
-//! | `legacy` | judges what release 0.3.0 has left, before the table |
-//! | `marks` | updates the marks before the replica runs |
-//! | `foreign` | recognizes the data of other programs |
-//! | `settings` | derives the intent and the configuration of the replica |
-//! | `table`, `refusal` | choose the next step |
-//! | `address`, `standing`, `decision` | choose the advertised address, judge whether the directory may be a copy, and combine both with the step |
-//! | `sequence`, `launch` | execute the steps, and define their results |
-//! | `restore`, `force`, `stage`, `rebuilt`, `switch` | write the files of a new member, and put them in place |
-//! | `salvaged` | rebuilds a store from the intact parts of damaged files |
-//! | `force_check`, `healing`, `listening` | hear other servers before a force, before damaged data is quarantined, and before a copy begins alone |
-//! | `ending`, `rejoin` | record how a replica has ended, and let a fenced member join its successor |
+//! | `layout.rs`, `state.rs` | name the files, and read the state of a directory |
+//! | `legacy.rs` | handles what release 0.3.0 has left, before the general rules apply |
+//! | `marks.rs` | updates the marker files before the replica runs |
+//! | `foreign.rs` | detects the data of other programs |
+//! | `settings.rs` | derives the start options and the configuration of the replica |
+//! | `table.rs`, `refusal.rs` | choose the next step, or the error |
+//! | `address.rs`, `standing.rs`, `decision.rs` | choose the advertised address, check whether the directory may be a copy, and combine both with the step |
+//! | `sequence.rs`, `launch.rs` | execute the steps, and define their results |
+//! | `restore.rs`, `force.rs`, `stage.rs`, `rebuilt.rs`, `switch.rs` | write the files of a new member, and move them into place |
+//! | `salvaged.rs` | rebuilds a store from the intact parts of corrupt files |
+//! | `force_check.rs`, `healing.rs`, `listening.rs` | consult other servers before a forced recovery, before corrupt data is quarantined, and before a restored server bootstraps alone |
+//! | `ending.rs`, `rejoin.rs` | record why a replica has stopped, and let a fenced member join the cluster that replaced its own |
 
 mod address;
 mod decision;

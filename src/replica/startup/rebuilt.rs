@@ -7,13 +7,13 @@ use crate::types::{
     Bump, ClusterId, Command, CommandError, Entry, Format, Revision, SnapshotMeta, StoredLog,
 };
 
-/// The payload of one page.
+/// The maximum number of bytes that are read from the store in one page.
 const PAGE_BYTES: usize = 1 << 20;
 
 /// A store that is rebuilt from files.
 #[derive(Debug)]
 pub struct Rebuilt {
-    /// The cluster that the files name.
+    /// The id of the cluster that the files belong to.
     pub cluster: ClusterId,
     /// The snapshot's header, with the index of the last entry that was applied.
     pub meta: SnapshotMeta,
@@ -51,7 +51,7 @@ impl Rebuilt {
     /// Loads the newest snapshot, and applies all entries of the log, whether they are committed or not.
     ///
     /// # Errors
-    /// When the server was in no cluster, or a file is damaged or of a later release.
+    /// When the server was in no cluster, or a file is corrupt or was written by a later release.
     pub fn of(
         disk: &impl Disk,
         found: &Recovered<StoredLog>,
@@ -67,7 +67,7 @@ impl Rebuilt {
         Ok(state)
     }
 
-    /// Adds a part of a snapshot.
+    /// Loads one part of a snapshot into the store.
     pub fn load(&mut self, part: SnapshotPart) {
         match part {
             SnapshotPart::Header { cluster, meta, compacted, .. } => {
@@ -84,15 +84,15 @@ impl Rebuilt {
         }
     }
 
-    /// Applies the next entry.
+    /// Applies the next log entry to the store.
     ///
     /// # Errors
-    /// When it is malformed, or of a later release.
+    /// When the entry is malformed, or was written by a later release.
     pub fn apply(&mut self, entry: &Entry) -> Result<(), RebuildError> {
         self.apply_with(entry, Store::replay)
     }
 
-    /// Does the same, and lets `replay` apply each command.
+    /// Applies a log entry by calling `replay` for each of its commands.
     pub(super) fn apply_with(
         &mut self,
         entry: &Entry,
@@ -108,8 +108,9 @@ impl Rebuilt {
         Ok(())
     }
 
-    /// Returns the state as the parts of a backup. A `revision` above the store's
-    /// drops the history: a client that has seen a lost revision then learns that it must list again.
+    /// Converts the store into the parts of a backup at `revision`.
+    ///
+    /// If `revision` is above the store's, the history is dropped. A client that has seen a lost revision then gets a compaction error, and lists the keys again.
     pub fn into_parts(self, revision: Revision) -> Parts {
         let Rebuilt { cluster, meta, mut store } = self;
         assert!(revision >= store.revision(), "a revision never falls");

@@ -1,4 +1,4 @@
-//! Defines the reasons why a server does not start, each with its remedy.
+//! Defines the errors that prevent a server from starting, each with its remedy.
 
 use std::{fmt, io};
 
@@ -10,34 +10,34 @@ use crate::storage::RecoveryError;
 /// The reason why a server does not start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refusal {
-    /// What is wrong.
+    /// The description of the problem.
     pub cause: String,
-    /// What to do, unless the cause says that.
+    /// The instructions for the operator, unless `cause` already contains them.
     pub fix: Option<String>,
-    /// The same as a value.
+    /// The kind of action that fixes the problem, for code that reacts to the error.
     pub remedy: Remedy,
 }
 
-/// An operator's action after which a refused server starts.
+/// The action that an operator must take before a server can start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Remedy {
-    /// Repair the disk or make room on it, and start again.
+    /// Repair the disk or free space on it, and start again.
     Retry,
     /// Run the release that wrote the files.
     Upgrade,
-    /// Freeze the etcd whose files these are, or restore a snapshot of it.
+    /// The directory has etcd's files. Freeze that etcd, or restore a snapshot of it.
     Import,
-    /// Move one of two sets of files away.
+    /// The directory has two conflicting sets of files. Move one of them away.
     KeepOne,
     /// Restore the backup again, in an empty directory.
     RestoreAgain,
     /// Add the member again, and empty its directory.
     Rejoin,
-    /// Do the same, or stop the forced cluster and resume.
+    /// The member is fenced. Either add it again with an empty directory, or stop the cluster that replaced its own and run `mokv resume`.
     RejoinOrResume,
-    /// Start again: `force-new-cluster` is spent.
+    /// Just start again. The rejected `force-new-cluster` is recorded, and the next start ignores it.
     Unforce,
-    /// Empty the directory if the other members serve. Otherwise salvage this folder, and restore that.
+    /// If the other members are serving, empty the directory. Otherwise salvage the data in this folder, and restore the result.
     Salvage(String),
 }
 
@@ -113,7 +113,7 @@ impl Refusal {
     }
 
     pub(super) fn superseded(text: &str) -> Refusal {
-        // A full disk leaves the mark empty.
+        // The marker file is empty if the disk was full when it was written, so fall back to the general advice.
         let cause = if text.is_empty() { SUPERSEDED_REMEDY } else { text };
         Refusal { cause: cause.to_owned(), fix: None, remedy: Remedy::RejoinOrResume }
     }
@@ -159,7 +159,7 @@ impl Refusal {
         Refusal::superseded(&format!("{cause}. {SUPERSEDED_REMEDY}"))
     }
 
-    /// Keeps a directory at a new address from running as a member. It could evict its original.
+    /// Turns this error into one that fences the member. It is used for a directory at a new address, which may be a copy and could evict the original member if it ran.
     pub(super) fn of_copy(self) -> Refusal {
         let fix = "This directory may be a copy; if the member has moved here, run `mokv resume`";
         Refusal::superseded(&format!("{}. {fix}", self.cause))
@@ -177,7 +177,7 @@ impl Refusal {
         Refusal { cause: cause.to_string(), fix: None, remedy: Remedy::Retry }
     }
 
-    /// Reports damage that the server has found while it ran.
+    /// Returns the error for corruption that the server found while it was running.
     pub(super) fn damaged(finding: &str, home: Home) -> Refusal {
         Refusal { remedy: Remedy::Salvage(home.dir().to_owned()), ..Refusal::failed(finding) }
     }
@@ -191,7 +191,7 @@ impl Refusal {
         }
     }
 
-    /// Explains that the files in `home` cannot be recovered.
+    /// Returns the error for files in `home` that cannot be recovered, with the remedy that suits the cause.
     pub(super) fn unrecovered(error: &RecoveryError, home: Home) -> Refusal {
         let remedy = match error {
             RecoveryError::Version { .. } | RecoveryError::Format { .. } => Remedy::Upgrade,

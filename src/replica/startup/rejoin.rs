@@ -1,7 +1,6 @@
 //! Prepares a stopped member to join the cluster that has replaced its own: `mokv recover --rejoin`.
 //!
-//! Its files are quarantined only once a member of that cluster answers and has a leader. Without one, they may be the
-//! last copy of the data, or a vote that the old cluster needs.
+//! The member's files are quarantined only once a member of that cluster responds and has a leader. Otherwise they may be the last copy of the data, or hold a vote that the old cluster needs.
 
 use std::io;
 
@@ -15,18 +14,18 @@ use super::switch::{finish_quarantine, move_to_quarantine, remove_surplus, unuse
 use crate::storage::{Identity, remains};
 use crate::types::{ClusterId, Member, NodeId, ServerInfo, StateReply, StateRequest};
 
-/// A stopped member with data.
+/// A stopped member with data, which is to join the cluster that has replaced its own.
 #[derive(Debug)]
 pub struct FormerMember {
     home: Home,
     node: NodeId,
     cluster: ClusterId,
-    /// `host:port` of the other members in its log.
+    /// The peer addresses (`host:port`) of the other members in this member's Raft configuration.
     pub peers: Vec<String>,
 }
 
 impl FormerMember {
-    /// Reads a locked directory. Returns `None` if an earlier run has begun to quarantine its files.
+    /// Reads the member from a data directory that the caller has locked. Returns `None` if an earlier run of the command has already begun to quarantine its files.
     ///
     /// # Errors
     /// When the directory has no member, or cannot be read.
@@ -53,13 +52,13 @@ impl FormerMember {
         }
     }
 
-    /// Returns the push-pull for its peers and seeds. It names no cluster, so that no empty server waits for the old one.
+    /// Returns the state request to send to the member's peers and seeds. It names no cluster, so that an empty server that receives it does not wait for the old cluster.
     #[must_use]
     pub fn request(&self) -> Bytes {
         StateRequest::from(ServerInfo::new(self.node, Member::default())).into_bytes()
     }
 
-    /// Returns the sender of a reply, if its cluster has replaced this member's and has a leader.
+    /// Returns the sender of `reply`, if its cluster has replaced this member's cluster and has a leader.
     #[must_use]
     pub fn successor_in(&self, reply: &[u8]) -> Option<ServerInfo> {
         let server = StateReply::from_bytes(reply)?.from;
@@ -67,7 +66,7 @@ impl FormerMember {
         (state.has_leader && state.replaces.contains(&self.cluster)).then_some(server)
     }
 
-    /// Moves the files into a quarantine, and returns its path. The next server of this directory founds no cluster.
+    /// Moves the member's files into a quarantine directory, and returns its path. The next server in this data directory can only join a cluster, not bootstrap one.
     ///
     /// # Errors
     /// When the directory cannot be written. The command can be repeated.
@@ -79,7 +78,7 @@ impl FormerMember {
         Ok(path)
     }
 
-    /// Takes the last steps, also those of an interrupted run. The fence goes only after the old files.
+    /// Completes an interrupted quarantine, if there is one, and then removes the fence. In that order, a crash cannot leave the old member able to start.
     ///
     /// # Errors
     /// As for [`move_to_quarantine`](FormerMember::move_to_quarantine).

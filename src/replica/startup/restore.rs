@@ -1,4 +1,4 @@
-//! Writes a backup into a data directory, as a copy with new ids.
+//! Restores a backup into a data directory, with a new node id and cluster id.
 
 use super::files::{Backup, BoxedError, Files};
 use super::imported::import_record;
@@ -11,7 +11,7 @@ use crate::prng::Prng;
 use crate::storage::Identity;
 use crate::types::{ClusterId, NodeId};
 
-/// Restores a backup in a directory without data, and returns the ids and the home of the copy.
+/// Restores a backup into a directory without data. Returns the new ids, and the folder that has the restored files.
 ///
 /// # Errors
 /// When the directory has data or cannot be written, or the backup cannot be read.
@@ -30,13 +30,16 @@ pub fn restore(
         let dir = &intent.data_dir;
         return Err(format!("{dir} has data; move it aside, or choose another --data-dir").into());
     }
+
     if let DirState::InterruptedQuarantine(home, path) = &state.state {
         switch::finish_quarantine(files, *home, path)?;
     }
+
     let identity = draw(&mut Prng::new(seed));
     let advertised = intent.peers.advertise(None, &|_| None);
     let mut copy = Successor::restored(identity, intent, &advertised, backup);
     copy.marks.extend(state.etcd.map(|_| (layout::IMPORTED, import_record(&state))));
+
     guard(files, state.home)?;
     copy.stage(files, state.home, intent.segment_bytes)?;
     switch::switch(files, state.home)?;

@@ -1,11 +1,8 @@
-//! Rebuilds a store from the intact parts of damaged files.
+//! Rebuilds a store from the intact parts of corrupt files.
 //!
-//! Intact commands may depend on lost ones: on the upgrade to their format, on the grant of their lease, on the
-//! permissions of their user, or on a delete that made room in a quota. Apply would refuse them, and intact data would be dropped. So after the first gap, each
-//! command gets what it needs. A change of users is never completed by a guess, and is reported instead.
+//! Intact commands may depend on lost ones: on the upgrade to their format, on the grant of their lease, on the permissions of their user, or on a delete that freed space in a quota. Apply would reject them, and intact data would be dropped. So after the first gap, the salvage supplies or waives whatever a command depends on. It never guesses what a change to users or roles needs, and reports the failed change instead.
 //!
-//! A salvage needs neither the member's identity nor its vote. It reports the missing entries or versions, but cannot name
-//! their keys. `--salvage=all` saves the intact parts of a damaged snapshot only if that file's header is readable.
+//! A salvage needs neither the member's identity nor its vote. It reports the missing entries or versions, but cannot name their keys. `--salvage=all` saves the intact parts of a corrupt snapshot only if that file's header is readable.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +15,7 @@ use crate::types::{
     AuthChange, ClusterId, Command, Entry, Format, Index, Lease, LeaseCommand, UserId,
 };
 
-/// The time to live of a lease whose grant is lost. Its holder learns it with the next renewal.
+/// The time to live that a lease gets if its grant is lost. The lease's holder learns the new value with its next renewal.
 const REPLACED_TTL_S: u64 = 3_600;
 
 /// A store that is being salvaged.
@@ -28,14 +25,14 @@ pub struct Salvaged {
     repairs: Repairs,
 }
 
-/// The knowledge that replaces lost data.
+/// Tracks what the salvage has substituted for lost data, and what it must report.
 #[derive(Debug, Default)]
 struct Repairs {
     /// Entries or parts of the snapshot are lost.
     has_gap: bool,
-    /// The leases that the store has had since the last gap. If one is missing now, it has ended in an intact entry.
+    /// The leases that have existed in the store since the last gap. If one of them is missing now, an intact entry has ended it, so it must not be recreated.
     known_leases: BTreeSet<i64>,
-    /// The leases that stand in for lost ones.
+    /// The leases that the salvage has created because their grants are lost.
     replaced_leases: Vec<i64>,
     findings: Vec<Finding>,
 }
@@ -56,7 +53,7 @@ impl Salvaged {
         self.state.load(part);
     }
 
-    /// Notes that the snapshot has no further intact part. Unless it `is_whole`, it may lack leases of its keys.
+    /// Finishes loading the snapshot. Unless it `is_whole`, recreates the leases that its keys refer to but that are missing.
     pub fn loaded(&mut self, is_whole: bool) {
         let store = &mut self.state.store;
         store.loaded();
@@ -73,10 +70,10 @@ impl Salvaged {
         }
     }
 
-    /// Applies an entry, which need not follow the last one.
+    /// Applies a log entry. There may be a gap between the previous entry and this one.
     ///
     /// # Errors
-    /// When it is malformed, or of a later release.
+    /// When the entry is malformed, or was written by a later release.
     pub fn apply(&mut self, entry: &Entry) -> Result<(), RebuildError> {
         let Salvaged { state, repairs } = self;
         if entry.index() > state.meta.index.next() {
@@ -90,7 +87,7 @@ impl Salvaged {
         }
     }
 
-    /// Returns the store, and what it lacks beside the lost entries and versions.
+    /// Returns the store, and findings about what it lacks apart from the lost entries and versions.
     #[must_use]
     pub fn finish(self) -> (Rebuilt, Vec<Finding>) {
         let Salvaged { mut state, repairs: Repairs { mut replaced_leases, mut findings, .. } } =
@@ -111,13 +108,13 @@ impl Repairs {
         self.known_leases = store.lease_ids().collect();
         store.waive_quotas();
 
-        // The lost entries may have had an upgrade, without which apply ignores leases and users, and renewals.
+        // The lost entries may have included a format upgrade, without which apply ignores leases and users. They may also have included lease renewals. So upgrade the store, and renew its leases.
         store.replay(Command::Upgrade(Format::AUTOMATIC));
         let replaced = BTreeSet::from_iter(self.replaced_leases.iter().copied());
         renew(store, self.known_leases.difference(&replaced).copied().collect());
     }
 
-    /// Applies a command of the entry at `index`, which follows a gap.
+    /// Applies a command of the entry at `index`, which comes after a gap, and first creates any lease that it needs.
     fn replay(&mut self, store: &mut Store, index: Index, command: Command) {
         let command = if let Command::By(_, command) = command { *command } else { command };
 
@@ -128,7 +125,7 @@ impl Repairs {
             _ => {}
         }
 
-        // The user of a write, or the grant that allowed it, may be among the lost data.
+        // Run the command as the server, without permission checks. Its user, or the permission that allowed it, may be among the lost data.
         let changes_users = matches!(command, Command::Auth(_));
         let enables =
             matches!(&command, Command::Auth(it) if matches!(**it, AuthChange::Enable(_)));
@@ -157,7 +154,7 @@ impl Repairs {
             return;
         }
 
-        // Its real time to live may be longer, so the ticks in the log must not end it.
+        // The lease's real time to live is unknown and may be longer, so the ticks in the log must not expire it. `finish` renews it, which starts its countdown.
         store.load_leases(&[Lease { id, ttl_s: REPLACED_TTL_S, left_ms: Some(u64::MAX) }]);
         self.replaced_leases.push(id);
     }

@@ -1,4 +1,4 @@
-//! Executes the steps of a start, and asks other servers where a step needs their answer.
+//! Executes the steps of a start, and queries other servers where a step depends on their response.
 
 use std::collections::VecDeque;
 use std::io;
@@ -35,37 +35,40 @@ use crate::types::{
     Index, Member, NodeId, Revision, ServerInfo, ServerState, StateReply, StateRequest, StoredLog,
 };
 
-/// One start of a server. The driver calls [`advance`](Startup::advance). While that returns `None`, it
-/// resolves the seeds and the [names](Startup::names), sends the [requests](Startup::requests) as
-/// push-pulls, and calls again after [`INTERVAL_MS`](Startup::INTERVAL_MS).
+/// The state machine for one start of a server.
+///
+/// The driver calls [`advance`](Startup::advance). While that returns `None`, the driver resolves the seeds and the [additional addresses](Startup::names), sends the [requests](Startup::requests) as push-pulls, and calls again after [`INTERVAL_MS`](Startup::INTERVAL_MS).
 #[derive(Debug)]
 pub struct Startup {
     intent: Intent,
     prng: Prng,
-    /// The wall clock when the start began.
+    /// The wall-clock time at which the start began.
     unix_ms: u64,
-    /// The id of the server, if the directory turns out to have none.
+    /// The identity that the server gets if the directory has none, or if it heals.
     new: Identity,
-    /// The decision that the driver has seen, until it is executed.
+    /// The decision that the driver has already read from the directory. It is executed as the first step.
     first: Option<Box<Decision>>,
     inquiry: Option<Inquiry>,
-    /// `force-new-cluster` has acted in this start, or has found nothing to act on.
+    /// This start has already handled `force-new-cluster`, whether or not there was anything to force. Later steps ignore the setting.
     has_forced: bool,
-    /// The order of `mokv recover`, and the reason to give if it has no effect. The intent has it until its verdict.
+    /// The order of `mokv recover`, and the reason to report if it has no effect. The start options hold the order only until it is executed or rejected, so this copy is kept for the final report.
     order: Option<(RecoveryOrder, String)>,
-    /// A copy without seeds has listened for others.
+    /// This restored server without seeds has already listened for other servers with the same backup.
     has_listened: bool,
     seeds: Vec<String>,
     notes: VecDeque<Note>,
 }
 
+/// An exchange with other servers that must end before the start can continue.
 #[derive(Debug)]
 enum Inquiry {
+    /// Checks that the old cluster no longer works, before a forced recovery.
     Leader(Box<ForceCheck>),
+    /// Listens for other servers with the same backup, before a restored server bootstraps alone.
     Copies(Box<Listening>),
-    /// The request, and the refusal if it fails.
+    /// Asks for permission to heal. The error is returned if that is not granted.
     Heal(Box<HealRequester>, Refusal),
-    /// A member of etcd that has missed the freeze, its address, the end of its wait, and the refusal after that.
+    /// Asks whether a migrated cluster has reserved the id of this etcd member, which missed the freeze. Also holds this server's address, the deadline, and the error to return after the deadline.
     Seat(EtcdMember, String, Option<u64>, Refusal),
 }
 
@@ -94,13 +97,13 @@ impl Startup {
         }
     }
 
-    /// Begins with a decision for the same intent. The directory must not have changed since.
+    /// Uses `decision` as the first step instead of reading the directory again. It must have been made with the same options, and the directory must not have changed since.
     #[must_use]
     pub fn after(self, decision: Decision) -> Startup {
         Startup { first: Some(decision.into()), ..self }
     }
 
-    /// Executes steps until the replica can run, or `None` while it waits for other servers.
+    /// Executes steps until the replica can run. Returns `None` while the start waits for other servers.
     ///
     /// # Errors
     /// When the server must not start, or the directory cannot be read or written.
@@ -115,15 +118,16 @@ impl Startup {
                 return Err(self.spend_force(files, refusal)?);
             };
 
-            // The next call starts the old member. A flag must not force what the command has refused.
+            // `mokv recover` has failed, so the next call starts the member in its old cluster. Also disable `force-new-cluster`, which must not do what the command's checks have rejected.
             self.order = Some((order, refusal.to_string()));
             self.has_forced = true;
             Ok(None)
         })
     }
 
-    /// Records a refusal as the verdict on `force-new-cluster`. A supervisor restarts with the same flags, and
-    /// the force would act as soon as the other members are silent. A refusal for damage repeats by itself.
+    /// Records on disk that `force-new-cluster` was rejected, so that later starts ignore it.
+    ///
+    /// A supervisor restarts the server with the same flags, and the force would otherwise take effect as soon as the other members are unreachable. An error due to corruption is not recorded, because it recurs at every start.
     fn spend_force(&self, files: &mut impl Files, refusal: Refusal) -> io::Result<Refusal> {
         use Remedy::{RejoinOrResume, Unforce};
         if !self.intent.settings.force_new_cluster
@@ -131,16 +135,18 @@ impl Startup {
         {
             return Ok(refusal);
         }
+
         let home = find_home(files, self.intent.home())?;
         if refusal.remedy == RejoinOrResume && !files.has(&home.path(layout::SUPERSEDED))? {
             supersede(files, home, refusal.cause.clone())?;
         }
+
         files.set(&home.path(layout::FORCED))?;
         let fixes = Vec::from_iter(refusal.fix.into_iter().chain([SPENT_FORCE_REMEDY.to_owned()]));
         Ok(Refusal { fix: Some(fixes.join(". ")), ..refusal })
     }
 
-    /// Ends the inquiry, if it has its result.
+    /// Acts on the result of the current query to other servers, if it has one. Otherwise leaves the query running.
     fn conclude(&mut self, files: &mut impl Files, now_ms: u64) -> Result<(), Refusal> {
         match self.inquiry.take() {
             None => switch::settle(files)?,
@@ -181,6 +187,7 @@ impl Startup {
         now_ms: u64,
     ) -> Result<Option<Launch>, Refusal> {
         self.conclude(files, now_ms)?;
+
         while self.inquiry.is_none() {
             let mut intent = self.intent.clone();
             intent.settings.force_new_cluster &= !self.has_forced;
@@ -188,6 +195,7 @@ impl Startup {
                 Some(first) => *first,
                 None => Decision::read(files, &intent, lookup)?,
             };
+
             let Decision { state, advertised, .. } = &decision;
             match decision.step.clone() {
                 Step::FinishQuarantine(home, path) => {
@@ -232,18 +240,18 @@ impl Startup {
         Ok(None)
     }
 
-    /// Returns the next event.
+    /// Returns the next event to log.
     pub fn poll(&mut self) -> Option<Note> {
         self.notes.pop_front()
     }
 
-    /// Returns the id under which this server asks others.
+    /// Returns the node id that this server uses in its requests during the start.
     #[must_use]
     pub fn asker(&self) -> NodeId {
         self.new.node
     }
 
-    /// Returns `host:port` of the servers to ask beside the seeds.
+    /// Returns `host:port` of the servers to query in addition to the seeds.
     #[must_use]
     pub fn names(&self) -> Vec<String> {
         match &self.inquiry {
@@ -254,7 +262,7 @@ impl Startup {
         }
     }
 
-    /// Returns the push-pulls to send, given the addresses of the seeds and the names.
+    /// Returns the requests to send as push-pulls, given the resolved addresses of the seeds and of [`names`](Startup::names).
     pub fn requests(&mut self, found: &Seeds, now_ms: u64) -> Vec<(String, Bytes)> {
         match &mut self.inquiry {
             Some(Inquiry::Leader(check)) => check.requests(found, now_ms),
@@ -271,7 +279,7 @@ impl Startup {
         }
     }
 
-    /// Handles the reply of the server at `from`, or `None` if it gave none.
+    /// Handles the response of the server at `from`. `None` means that the request failed.
     pub fn replied(&mut self, from: &str, reply: Option<Bytes>, now_ms: u64) {
         match &mut self.inquiry {
             Some(Inquiry::Leader(check)) => {
@@ -281,7 +289,7 @@ impl Startup {
             }
             Some(Inquiry::Heal(requester, _)) => requester.replied(from, reply, now_ms),
             Some(Inquiry::Seat(member, _, end_ms, _)) => {
-                // Until an exchange has ended, the network may only be slow.
+                // The initial deadline is long, in case the network is only slow. Once any exchange has ended, shorten it.
                 *end_ms = (*end_ms).min(Some(now_ms + WATCH_MS));
                 if let Some(reply) = reply.and_then(|bytes| StateReply::from_bytes(&bytes))
                     && reply.reserved_id == Some(member.id)
@@ -293,7 +301,7 @@ impl Startup {
         }
     }
 
-    /// Returns the reply to a push-pull, if it gets one.
+    /// Handles a push-pull request from another server. Returns the response, if there is one to send.
     pub fn asked(&mut self, request: &[u8]) -> Option<Bytes> {
         let request = StateRequest::from_bytes(request);
         match self.inquiry.as_mut()? {
@@ -305,21 +313,21 @@ impl Startup {
         None
     }
 
-    /// Returns the reply to every [`StateRequest`] from now until the replica runs, once a force is decided. The
-    /// next call of [`advance`](Startup::advance) may take minutes.
+    /// Once a forced recovery is decided, returns the response to send to every [`StateRequest`] until the replica runs. The driver needs it in advance, because the next call of [`advance`](Startup::advance) may block for minutes.
     #[must_use]
     pub fn announcement(&self) -> Option<Bytes> {
         let Some(Inquiry::Leader(check)) = &self.inquiry else { return None };
         check.is_decided().then(|| check.reply())
     }
 
-    /// Notes the sender of a gossip packet.
+    /// Records the sender of a gossip packet, which a server with corrupt data can ask for permission to heal.
     pub fn heard_from(&mut self, addr: String) {
         if let Some(Inquiry::Heal(requester, _)) = &mut self.inquiry {
             requester.heard_from(addr);
         }
     }
 
+    /// Stages the data in etcd's database as a restored server.
     fn import(
         &mut self,
         files: &mut impl Files,
@@ -329,9 +337,10 @@ impl Startup {
         let unreadable = |cause| Refusal::unreadable_restore(&self.intent.data_dir, cause);
         let backup = files.import().map_err(unreadable)?;
         if state.frozen_copy().is_some_and(|copy| copy.origin == backup.origin) {
-            // etcd has run, and changed nothing. The other founders rely on this copy's id and ballots.
+            // etcd has run again since the last import, but changed nothing. Keep the existing import, because the other initial members rely on its node id and its Paxos promises.
             return Ok(files.replace(&state.home.path(layout::IMPORTED), import_record(state))?);
         }
+
         let listed = backup.listed;
         let is_move = backup.etcd_id != 0;
         let is_in_member = is_move || self.intent.home() == Home::Member;
@@ -339,6 +348,7 @@ impl Startup {
         if !is_move {
             guard(files, home)?;
         }
+
         let mut copy = Successor::restored(draw(&mut self.prng), &self.intent, advertised, backup);
         copy.marks.push((layout::IMPORTED, import_record(state)));
         copy.quarantine = Some(unused_quarantine(files, state.identity.unwrap_or(self.new).node)?);
@@ -347,22 +357,24 @@ impl Startup {
             Err(StageError::Disk(cause)) => return Err(Refusal::failed(cause)),
             Err(StageError::State(cause)) => return Err(unreadable(cause)),
         };
+
         let staged = home.path(layout::STAGED);
         if is_move
             && !self.intent.founds_alone(listed)
             && let Err(refusal) = check_room(files, &staged, &self.intent)
         {
-            // etcd may need the space. Without the mark, no start uses what a crash leaves of the copy.
+            // Delete the staged files, because etcd may need the space. Remove the ready marker first, so that no start uses a partly deleted import after a crash.
             files.clear(&join(&staged, layout::READY))?;
             files.clear(&staged)?;
             return Err(refusal);
         }
+
         self.intent.damage = None;
         self.notes.push_back(Note::Imported(revision, listed));
         Ok(())
     }
 
-    /// Stages a former member without data, in the cluster that reserves its seat.
+    /// Stages an empty member of the migrated cluster that has reserved this server's etcd member id. It will copy the data from the leader.
     fn take_seat(&mut self, files: &mut impl Files) -> Result<(), Refusal> {
         let state = Directory::read(files, Home::Member)?;
         let marks =
@@ -388,7 +400,7 @@ impl Startup {
         self.notes.push_back(Note::Forced(revision));
     }
 
-    /// Makes a restored copy a member. Without a decision of several founders, its own cluster counts.
+    /// Turns a restored server into a member of the cluster that it has bootstrapped or found. If none is recorded, the server becomes the only member of its own cluster.
     fn adopt(&mut self, files: &mut impl Files, state: Directory) -> Result<(), Refusal> {
         let old = state.home;
         let own = state.identity.expect("a restored copy has an identity");
@@ -398,21 +410,25 @@ impl Startup {
             first: Some(found.map_err(|it| Refusal::unrecovered(&it, old))?.configuration),
             seed: None,
         };
+
         let home =
             if state.etcd.is_some() || old == Home::Member { old } else { self.intent.home() };
         let Founded { cluster, first, seed } = match state.state {
             DirState::Restored { founded: Some(founded), .. } => *founded,
             _ => alone.clone(),
         };
+
         self.notes.push_back(Note::Adopted(cluster, first.is_some()));
         if self.intent.settings.force_new_cluster {
             files.set(&old.path(layout::FORCED))?;
             self.has_forced = true;
         }
         guard(files, home)?;
+        // If the files already describe the chosen cluster, they need not be rewritten.
         if (home, cluster, &first) == (old, alone.cluster, &alone.first) {
             return Ok(files.clear(&home.path(layout::RESTORED))?);
         }
+
         let others = state.restored.and_then(Result::ok).unwrap_or_default().others;
         self.seeds.extend(seed.into_iter().chain(others));
         let copy = Source::stored(old.path(&FileName::Snapshot(Index(1)).to_string()));
@@ -430,7 +446,7 @@ impl Startup {
         )
     }
 
-    /// Recovers the data, or begins to ask for permission to heal.
+    /// Prepares the replica from the recovered data. If the data is corrupt, starts asking for permission to heal instead.
     fn open(
         &mut self,
         files: &mut impl Files,
@@ -467,7 +483,7 @@ impl Startup {
         Ok(None)
     }
 
-    /// Quarantines the damaged files for the server that a leader has admitted.
+    /// Quarantines the corrupt files, and continues under the `new` identity that the leader has admitted.
     fn heal(
         &mut self,
         files: &mut impl Files,
@@ -475,12 +491,13 @@ impl Startup {
         members: Vec<String>,
     ) -> io::Result<()> {
         let home = Directory::read(files, self.intent.home())?.home;
-        // Spare segments hold no data, and the copy needs the room.
+        // Delete the preallocated spare segments. They hold no data, and the new copy needs the space.
         for name in files.names(home.dir())? {
             if let Some(FileName::Spare(_)) = FileName::parse(&name) {
                 files.clear(&home.path(&name))?;
             }
         }
+
         let quarantine = switch::move_to_quarantine(files, home, Quarantine::Damaged(new.node))?;
         self.notes.push_back(Note::Healing(quarantine));
         self.seeds.extend(members.into_iter().filter(|_| !self.intent.has_others));
@@ -488,6 +505,7 @@ impl Startup {
         Ok(())
     }
 
+    /// Updates the marker files, and assembles the initial state of the replica.
     fn launch(
         &mut self,
         files: &mut impl Files,
@@ -502,14 +520,16 @@ impl Startup {
         if self.intent.settings.force_new_cluster && state.is_forced && !self.has_forced {
             self.notes.push_back(Note::ForceIgnored);
         }
+
         if state.home == Home::Member && found.is_none() {
             guard(files, state.home)?;
             files.make_dirs(state.home.dir())?;
         }
         marks::update_state(files, &state, &self.intent)?;
-        // A full disk must not keep a member from running.
+        // Only log a failure here, because a full disk must not keep a member from running.
         let remembered = remember_etcd(files, &state, self.intent.home());
         self.notes.extend(remembered.err().map(|error| Note::Unmarked(error.to_string())));
+
         let (storage, first_ops, recovered) = self.recover(found);
         let has_data = recovered.snapshot.index > Index(0) || recovered.stored.count() > 0;
         self.seeds.extend(marks::update_joining(files, &state, &self.intent, has_data)?);
@@ -518,18 +538,21 @@ impl Startup {
         let has_belonged = state.is_former_member || storage.identity().cluster.is_some();
         let is_blank = has_belonged && recovered.snapshot.index == Index(0);
         if is_blank && state.home == Home::Member {
-            // After a move, the flags may name none of the members that have the data.
+            // After a migration from etcd, the flags may name none of the members that have the data. Add the members in etcd's database as seeds.
             self.seeds.extend(files.etcd_member()?.into_iter().flat_map(|it| it.others));
         }
+
         let is_forced = self.intent.settings.force_new_cluster && !state.is_forced;
         let restored = state.restored.and_then(Result::ok).map(|it| Restored { is_forced, ..it });
         self.seeds.extend(restored.iter().flat_map(|copy| copy.others.clone()));
         self.seeds.extend(self.intent.rejoin.iter().flat_map(|rejoin| rejoin.seeds.clone()));
-        // A step can fail after the new files are complete, so only the files tell the outcome.
+
+        // A step of `mokv recover` can fail after the new files are complete. So derive its outcome from the cluster id on disk, not from the errors.
         let recovery = self.order.take().map(|(order, reason)| match storage.identity().cluster {
             Some(cluster) if cluster.0 != order.log.cluster => Ok(recovered.snapshot.revision),
             _ => Err(reason),
         });
+
         let facts = StartFacts {
             presence: advertised.presence,
             standing,

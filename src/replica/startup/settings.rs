@@ -1,5 +1,4 @@
-//! Derives the intent of a start, and the configuration of its replica, from the operator's settings. The server and
-//! the simulator share this mapping.
+//! Derives the start options and the replica's configuration from the operator's settings. The server and the simulator share this code.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -14,11 +13,11 @@ use crate::{gossip, raft};
 /// The settings of a replica, with the values that its driver derives from the machine and from other settings.
 #[derive(Clone, Debug)]
 pub struct EffectiveSettings {
-    /// The values that need no derivation.
+    /// The settings that are used as the operator gave them.
     pub member: MemberSettings,
     /// The path of the data directory, for messages.
     pub data_dir: String,
-    /// The other listed servers, as reservations without an id.
+    /// The other servers of the initial member list, as reserved member entries without an id.
     pub listed: Vec<Seat>,
     /// The address and the URLs for peers.
     pub peers: PeerSettings,
@@ -28,14 +27,14 @@ pub struct EffectiveSettings {
     pub tunnels_gossip: bool,
     /// The heartbeat interval and the election timeout.
     pub timing: Timing,
-    /// The memory limit on this machine, which is never 0.
+    /// The memory limit for this machine. Never 0.
     pub max_memory_bytes: usize,
     /// The number of executors on this machine.
     pub executors: usize,
 }
 
 impl EffectiveSettings {
-    /// Returns what the settings ask of the first start of a process.
+    /// Returns the options for the first start of a process.
     #[must_use]
     pub fn intent(&self) -> Intent {
         let member = &self.member;
@@ -55,8 +54,9 @@ impl EffectiveSettings {
         }
     }
 
-    /// Returns the configuration of a replica that finds itself at `addr`. As an incarnation, the wall-clock time
-    /// exceeds those of earlier runs (SWIM §4.2).
+    /// Returns the configuration of the replica, whose own socket address is `addr`.
+    ///
+    /// The wall-clock time `unix_ms` becomes its gossip incarnation number, which thus exceeds those of earlier runs (SWIM §4.2).
     #[must_use]
     pub fn config(
         &self,

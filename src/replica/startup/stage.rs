@@ -1,4 +1,4 @@
-//! Writes the files of the next server: a restored, forced or newly founded member.
+//! Writes the files of a restored, forced or newly bootstrapped member into a staging folder. `switch` later moves them into place.
 
 use std::io;
 
@@ -25,7 +25,7 @@ pub(super) enum StageError {
     /// The data directory cannot be read or written.
     #[error(transparent)]
     Disk(#[from] io::Error),
-    /// The state is damaged, or its source cannot be read.
+    /// The state to write is corrupt, or its source cannot be read.
     #[error(transparent)]
     State(BoxedError),
 }
@@ -36,24 +36,24 @@ impl StageError {
     }
 }
 
-/// The files of a new member.
+/// The contents of the files to stage for a new member.
 pub(super) struct Successor {
     pub(super) identity: Identity,
-    /// The state and the configuration of the cluster's first entry, unless a leader is to send them.
+    /// The store's state and the configuration with which the cluster begins, or `None` if the member will receive them from the leader.
     pub(super) first: Option<(Source, Configuration)>,
-    /// The names and contents of its marks.
+    /// The names and contents of the member's marker files.
     pub(super) marks: Vec<(&'static str, Vec<u8>)>,
-    /// The quarantine for the old files. Without one, they have the same data and are deleted.
+    /// The quarantine directory for the old files. `None` if they have the same data as the new files, and can be deleted.
     pub(super) quarantine: Option<Quarantine>,
 }
 
-/// The origin of a state.
+/// The source of the state that is staged: a stream of snapshot parts, or a file in the data directory.
 pub(super) enum Source {
     Parts(Parts),
     Stored(Box<Stored>),
 }
 
-/// A snapshot or a backup in the data directory.
+/// A snapshot or backup file in the data directory, which is read and decoded in chunks.
 pub(super) struct Stored {
     path: String,
     read_bytes: u64,
@@ -61,7 +61,7 @@ pub(super) struct Stored {
 }
 
 impl Stored {
-    /// Reads on until `take` gets a result from the decoder.
+    /// Feeds chunks of the file to the decoder until `take` returns a value.
     fn read<T>(
         &mut self,
         files: &impl Files,
@@ -71,7 +71,7 @@ impl Stored {
             if let Some(taken) = take(&mut self.decoder).map_err(StageError::state)? {
                 return Ok(taken);
             }
-            // A backup ends with a hash, after its last whole block.
+            // Read only whole blocks, because a backup has a trailing hash after its last block.
             let left_bytes = files.len_bytes(&self.path)?.saturating_sub(self.read_bytes);
             let len_bytes = left_bytes.min(PIECE_BYTES) as usize / BLOCK_BYTES * BLOCK_BYTES;
             if len_bytes == 0 {
@@ -97,7 +97,7 @@ impl Source {
         }
     }
 
-    /// Adds the next part after the header to a snapshot, as [`encode`] does.
+    /// Passes the next part after the header to `encoder`, and returns the encoded bytes. As with [`encode`], `encoder` becomes `None` after the footer.
     fn copy(
         &mut self,
         files: &impl Files,
@@ -111,7 +111,7 @@ impl Source {
         Ok(vec![piece])
     }
 
-    /// Reads to the end. A source may check its file only there.
+    /// Reads the source to its end. Some sources verify their file only then, so this can still report corruption.
     fn finish(self) -> Result<(), StageError> {
         let Source::Parts(mut parts) = self else { return Ok(()) };
         parts.try_for_each(|part| part.map(drop)).map_err(StageError::State)
@@ -119,12 +119,12 @@ impl Source {
 }
 
 impl Successor {
-    /// Returns a server without data.
+    /// Returns a member without data.
     pub(super) fn blank(identity: Identity) -> Self {
         Successor { identity, first: None, marks: Vec::new(), quarantine: None }
     }
 
-    /// Returns the only member of a cluster with this state.
+    /// Returns the only member of a new cluster that begins with `state`.
     pub(super) fn alone(
         identity: Identity,
         intent: &Intent,
@@ -142,7 +142,7 @@ impl Successor {
         Successor { first: Some((state, configuration)), ..Successor::blank(identity) }
     }
 
-    /// Returns a restored copy, which has yet to found its cluster.
+    /// Returns a restored server, which has yet to bootstrap or find its cluster.
     pub(super) fn restored(
         identity: Identity,
         intent: &Intent,
@@ -159,8 +159,7 @@ impl Successor {
         Successor { marks: vec![(layout::RESTORED, mark)], ..alone }
     }
 
-    /// Writes all files beside those of `home`, and returns the revision of the state. After an error,
-    /// nothing is left of them.
+    /// Writes all files into the staging folder of `home`, marks them as ready, and returns the revision of the state. If writing the files fails, the staging folder is deleted.
     pub(super) fn stage(
         self,
         files: &mut impl Files,
@@ -170,7 +169,7 @@ impl Successor {
         let dir = home.path(layout::STAGED);
         let quarantine = self.quarantine.map_or_default(Quarantine::name);
         files.clear(&dir)?;
-        // The first error names the cause.
+        // Ignore an error from the cleanup, because the first error names the real cause.
         let revision =
             self.write(files, &dir, segment_bytes).inspect_err(|_| drop(files.clear(&dir)))?;
         files.replace(&join(&dir, layout::READY), quarantine)?;
@@ -196,20 +195,20 @@ impl Successor {
     }
 }
 
-/// Makes the guard whole and durable, if this home needs one. A failed attempt may have left its name.
+/// Writes the guard file, which stops etcd from starting on this directory, if the member's files are in `member/mokv`. A guard file that a failed attempt has left incomplete is written again.
 pub fn guard(files: &mut impl Files, home: Home) -> io::Result<()> {
     if home == Home::Top {
         return Ok(());
     } else if files.len_bytes(layout::GUARD).is_ok_and(|it| it >= layout::GUARD_TEXT.len() as u64) {
         return files.sync("member/wal");
     }
-    // Start scripts of etcd empty a directory that lacks this folder.
+    // Create `member/snap` too, because some start scripts for etcd empty a data directory that lacks it.
     files.make_dirs("member/snap")?;
     files.make_dirs("member/wal")?;
     files.replace(layout::GUARD, layout::GUARD_TEXT)
 }
 
-/// Writes a state as the snapshot of a cluster that has one entry.
+/// Writes `state` as the snapshot at index 1 and term 1 of a new cluster. Returns its revision.
 fn write_snapshot(
     files: &mut impl Files,
     dir: &str,
@@ -221,9 +220,11 @@ fn write_snapshot(
     let SnapshotPart::Header { meta, compacted, keys, .. } = state.next(files)? else {
         unreachable!("a snapshot begins with its header");
     };
+
     let meta = SnapshotMeta { index: Index(1), term: Term(1), configuration, ..meta };
     execute(files, dir, storage.snapshot_begin(SOURCE, meta.index))?;
     let mut encoder = Some(SnapshotEncoder::with_keys(cluster, &meta, compacted, keys));
+
     let mut offset = 0;
     while encoder.is_some() {
         for piece in state.copy(files, &mut encoder)? {
@@ -233,6 +234,7 @@ fn write_snapshot(
             offset += len_bytes;
         }
     }
+
     state.finish()?;
     execute(files, dir, storage.snapshot_finish(SOURCE))?;
     Ok(meta.revision)
@@ -256,7 +258,7 @@ pub fn snapshot_bytes<E>(parts: impl Iterator<Item = Result<SnapshotPart, E>>) -
     Ok(bytes as u64)
 }
 
-/// Encodes a part between the header and the end. The footer takes the encoder.
+/// Encodes a snapshot part other than the header. The footer finishes the snapshot, and leaves `encoder` as `None`.
 fn encode(encoder: &mut Option<SnapshotEncoder>, part: SnapshotPart) -> Vec<Bytes> {
     let open = encoder.as_mut().expect("the snapshot has begun, and has not ended");
     match part {

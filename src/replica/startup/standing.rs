@@ -1,26 +1,24 @@
-//! Decides once for each start whether a data directory may be a copy.
+//! Decides, once per start, whether a data directory may be a copy of another member's. The result limits which servers this server contacts.
 //!
-//! | standing | the replica dials | a force asks | a damaged server asks |
+//! | status | the replica dials | a forced recovery asks | a server with corrupt data asks |
 //! |---|---|---|---|
-//! | `InPlace`, `Accepted` | the logged members | the logged members | the logged members |
-//! | `Unproven` | them, once one has reached it | the logged members | them, once one has reached it |
-//! | `Moved` | the servers that gossip finds | only its seeds | the logged members, with its new address |
+//! | `InPlace`, `Accepted` | the members in its configuration | those members | those members |
+//! | `Unproven` | those members, once one has reached it | those members | those members, once one has reached it |
+//! | `Moved` | the servers that gossip finds | only its seeds | those members, with its new address |
 //!
-//! An unproven server asks before a force, because the question changes nothing at the members. Without it, a member
-//! behind NAT could replace a cluster that works. A request to heal does change the members, and the leader can refuse
-//! a copy only by its address (`membership/admission.rs`). An unproven copy has the address of its original.
+//! A server with an unproven address still asks the members before a forced recovery, because that request changes nothing on them. Without it, a member behind NAT could replace a cluster that works. A heal request does change the membership, and the leader can recognize a copy only by its address (`membership/admission.rs`). An unproven copy has the address of its original, so it must wait.
 
 use super::address::{Advertised, Listing};
 use super::table::Intent;
 use crate::replica::config::{Presence, Standing};
 
 impl Standing {
-    /// Judges a server that advertises this address, and has this entry in its files.
+    /// Determines whether the directory may be a copy, from the advertised address and the member entry in its files.
     pub(super) fn of(advertised: &Advertised, listing: Option<&Listing>, intent: &Intent) -> Self {
         let is_logged_elsewhere = listing.is_some_and(|it| it.is_elsewhere(&advertised.addr));
         let has_moved = is_logged_elsewhere || advertised.presence == Presence::Displaced;
 
-        // With seeds, a copy would reach the members anyway.
+        // Only a server without seeds counts as unproven. With seeds, a copy would reach the members anyway.
         let has_seeds = intent.seeds.iter().any(|seed| *seed != advertised.addr);
         let is_unproven = advertised.presence != Presence::Local && !has_seeds;
 
@@ -46,12 +44,12 @@ mod tests {
     use crate::types::{NodeId, Seat, Timing};
     use Standing::{Accepted, InPlace, Moved, Unproven};
 
-    /// The machine has only the address of the name `here`.
+    /// Simulates a machine to which only the host name `here` belongs.
     fn lookup(host: &str) -> Option<Vec<IpAddr>> {
         (host != "unknown").then(|| Vec::from_iter((host == "here").then(|| [10, 0, 0, 1].into())))
     }
 
-    /// Returns the intent of a server that listens on all addresses. Its flags may have no address.
+    /// Returns the start options of a server that listens on all interfaces. `given` is the address that its flags advertise, if any.
     fn intent(given: Option<&str>, seeds: &[&str]) -> Intent {
         let addr = given.unwrap_or("127.0.0.1:1");
         let peers = PeerSettings {
@@ -84,7 +82,7 @@ mod tests {
         Some(Listing::Logged(addr.to_owned(), None))
     }
 
-    /// Returns the entry after a `member update`.
+    /// Returns the stored member entry after `etcdctl member update` has changed its address.
     fn updated(from: &str, to: &str) -> Option<Listing> {
         let seat = Seat { peer_urls: urls(to), advertised: urls(from), ..Seat::default() };
         Some(Listing::Logged(from.to_owned(), Some(seat.into())))

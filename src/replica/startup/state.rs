@@ -1,15 +1,14 @@
-//! Reads a data directory, and names its state. `mokv doctor` shows that name to operators.
+//! Reads a data directory, and classifies its state. The state determines the next step of a start, and `mokv doctor` shows it to operators.
 //!
 //! ```text
 //!   frozen etcd, restored by etcdutl ──> restored ──┐        ┌──> former member ──> member
 //!                                                   ├─> member ─> healing ────────> member
-//!   empty ─────────────────────> in no cluster yet ─┘        └──> removed, superseded
+//!   empty ─────────────────────> in no cluster yet ─┘        └──> removed, fenced
 //! ```
 //!
 //! A crash during a change of state leaves the directory interrupted, and the next start finishes the change.
 //!
-//! Data that was quarantined may be the last copy. So only the operator deletes it, or a voter of the
-//! same cluster that has caught up.
+//! Quarantined data may be the last copy. So it is deleted only by the operator, or by this server once it is a voter of the same cluster and has caught up.
 
 use std::fmt;
 use std::io;
@@ -22,25 +21,25 @@ use crate::replica::config::Restored;
 use crate::storage::{FileName, Identity, read_identity, remains};
 use crate::types::ClusterId;
 
-/// The state of a data directory. If several apply, the first one counts.
+/// The state of a data directory. If several variants apply, the first one is used.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum DirState {
-    /// This quarantine of this home lacks some files.
+    /// A crash has interrupted the move of this member directory's files into the quarantine directory at this path.
     InterruptedQuarantine(Home, String),
-    /// The files of the next server are complete, and have not replaced those of this home yet.
+    /// The staged files are complete, but have not replaced the files in this member directory yet.
     InterruptedSwitch(Home),
-    /// Both homes have data.
+    /// Both `DATA_DIR` and `DATA_DIR/member/mokv` contain the data of a member.
     TwoMembers,
     RestoredByEtcdutl,
     FrozenEtcd,
     UsedByEtcd(EtcdFiles),
-    /// A tool has removed the member.
+    /// `MemberRemove` has removed the member.
     Removed,
-    /// A forced cluster has replaced the member's, as this text explains.
+    /// A forced recovery has replaced the member's cluster. The string is the message for the operator.
     Superseded(String),
-    /// The description of a restored copy cannot be read, for this reason.
+    /// The marker file that describes the restored data cannot be parsed, for this reason.
     DamagedRestore(String),
-    /// A copy for so many members, and the cluster that it has founded or found.
+    /// The data was restored for `listed` members. The second field has the cluster to enter, once the server has bootstrapped or found it.
     Restored {
         listed: usize,
         founded: Option<Box<Founded>>,
@@ -50,7 +49,7 @@ pub(super) enum DirState {
     /// There is data, but its ids cannot be read.
     Unidentified,
     FormerMember,
-    /// A server has started here, and has found no cluster.
+    /// A server has started here, but has not entered a cluster.
     Searching,
     Empty,
 }
@@ -59,64 +58,64 @@ pub(super) enum DirState {
 #[derive(Clone, Debug)]
 pub struct Directory {
     pub(super) state: DirState,
-    /// The folder that has the member's files, or gets them.
+    /// The folder that has the member's files, or in which they will be created.
     pub home: Home,
-    /// The ids in the home, unless they are missing or damaged.
+    /// The node id and cluster id in the member directory, unless they are missing or corrupt.
     pub identity: Option<Identity>,
-    /// The home has a file that a server would recover.
+    /// The member directory has an identity, hard state, log or snapshot file.
     pub has_data: bool,
-    /// A server of this home has quarantined its files.
+    /// An earlier server in this directory has quarantined its files.
     pub is_former_member: bool,
     pub(super) staged: Staged,
-    /// The quarantines that stand for the member's data until it has caught up.
+    /// The quarantine directories whose data this member is copying again from the cluster. They are kept until it has caught up.
     pub awaited: Vec<String>,
     /// The files of etcd.
     pub(super) etcd: Option<EtcdFiles>,
-    /// The etcd that has run here, unless a member of mökv has data.
+    /// The etcd member that has run on this directory. `None` once mökv has data here, other than a restore that has no cluster yet.
     pub(super) etcd_member: Option<EtcdMember>,
-    /// The member has their data.
+    /// The member has already imported the data in etcd's files.
     is_imported: bool,
-    /// Files of etcd are one folder too deep.
+    /// etcd's files are one folder too deep, in `member/member`.
     pub(super) is_misplaced: bool,
-    /// The data of another program, which no start reads.
+    /// Data of another program in the directory, which this server does not read.
     pub(super) foreign: Option<Foreign>,
-    /// The seeds of an earlier start that was told to join, unless a later one has found data.
+    /// The seeds of an earlier start that was configured to join a cluster. `None` once a later start has found data.
     pub(super) joining: Option<Vec<String>>,
-    /// `force-new-cluster` is spent.
+    /// An earlier start has executed or rejected `force-new-cluster`, so the setting is ignored.
     pub(super) is_forced: bool,
-    /// The description of a restored copy, or the reason why it cannot be read.
+    /// The description of the restored data, or the reason why its marker file cannot be parsed.
     pub(super) restored: Option<Result<Restored, String>>,
-    /// The top of the directory has a file that a server would recover.
+    /// `DATA_DIR` itself, as opposed to `member/mokv`, has an identity, hard state, log or snapshot file.
     pub(super) has_data_at_top: bool,
     pub(super) traces: Traces,
 }
 
-/// The traces of release 0.3.0, which `legacy` judges.
+/// The files that show what release 0.3.0 has done in a directory. `legacy.rs` interprets them.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Traces {
-    /// It has taken the restore of `etcdutl` over, or ignored it.
+    /// Release 0.3.0 has imported or ignored the restore by `etcdutl`.
     pub(super) has_imported: bool,
-    /// It has begun to force a cluster, and left a backup for that.
+    /// Release 0.3.0 has begun a forced recovery, and has left its backup file behind.
     pub(super) has_forced_backup: bool,
-    /// A later release has recorded an import, or marked the end of the log.
+    /// A release after 0.3.0 has run here: it has recorded an import, or the end of the log.
     pub(super) is_upgraded: bool,
 }
 
-/// The progress of the files of the next server.
+/// The state of the staging folder, whose files are to replace those of the current member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Staged {
     Nothing,
-    /// A crash has interrupted their writing.
+    /// A crash has interrupted the writing of the staged files, so they must be deleted.
     Unfinished(Home),
-    /// They are to replace the old ones.
+    /// The staged files are complete, and must replace the old files.
     Complete(Home),
 }
 
 impl Directory {
-    /// Reads a directory. A new member gets the home `preferred`.
+    /// Reads a data directory. If it has no member yet, `preferred` becomes the member directory.
     ///
     /// # Errors
-    /// When a folder or a mark cannot be read.
+    /// When a folder or a marker file cannot be read.
     pub fn read(files: &impl Files, preferred: Home) -> io::Result<Directory> {
         let home = find_home(files, preferred)?;
         let names = files.names(home.dir())?;
@@ -163,16 +162,16 @@ impl Directory {
         Ok(dir)
     }
 
-    /// Returns whether the member has the data of the etcd beside it. `record` is the fingerprint of its import.
+    /// Returns whether the member has already imported the data in etcd's files. `record` is the fingerprint that was recorded at the import.
     fn has_imported(&self, record: Option<u64>, is_taken_over: bool) -> bool {
         let Some(etcd) = self.etcd else { return false };
         match record {
-            // A fingerprint covers only a part of the log, so it may miss a thaw.
+            // etcd was thawed after the import, so the import is outdated. The fingerprint could miss that, because it covers only a part of etcd's log.
             _ if self.frozen_copy().is_some() && !self.is_frozen() => false,
             _ if self.traces.has_imported => true,
             Some(record) => etcd.is_unchanged(record) && (is_taken_over || !etcd.is_restored),
             None if etcd.is_restored => is_taken_over && self.has_data,
-            // Release 0.3.0 has imported or ignored the files that precede its last start.
+            // No fingerprint is recorded. Release 0.3.0 has imported or ignored etcd's files if they are older than its last start.
             None => {
                 self.home == Home::Top && (self.has_data || self.is_former_member) && !etcd.is_newer
             }
@@ -206,7 +205,7 @@ impl Directory {
         })
     }
 
-    /// Returns whether a force of release 0.3.0 is unfinished, and no mark or file of etcd comes before that.
+    /// Returns whether release 0.3.0 has left a forced recovery unfinished, and the directory is in no state that takes precedence over that.
     pub(super) fn has_interrupted_force(&self) -> bool {
         use DirState::{
             FrozenEtcd, InterruptedQuarantine, InterruptedSwitch, Removed, RestoredByEtcdutl,
@@ -226,7 +225,7 @@ impl Directory {
         self.traces.has_forced_backup && !is_preceded
     }
 
-    /// Names the state of a directory in which only the member's own data counts.
+    /// Classifies a directory by the member's own data, once interrupted changes, etcd's files, a removal and a fence are ruled out.
     fn classify_data(&self, founded: Option<Founded>) -> DirState {
         match (&self.restored, self.identity) {
             (Some(Err(cause)), _) => DirState::DamagedRestore(cause.clone()),
@@ -246,32 +245,32 @@ impl Directory {
         self.etcd_member.as_ref().is_some_and(|member| member.is_frozen)
     }
 
-    /// Returns whether a forced cluster has fenced the member.
+    /// Returns whether the member is fenced, because a forced recovery has replaced its cluster.
     #[must_use]
     pub fn is_superseded(&self) -> bool {
         matches!(self.state, DirState::Superseded(_))
     }
 
-    /// Returns whether the server needs no list of members to find its cluster.
+    /// Returns whether the directory identifies the server's cluster or its members, so that the server needs no initial member list in its settings.
     #[must_use]
     pub fn knows_members(&self) -> bool {
         let is_listed = |it: &Result<Restored, _>| it.as_ref().is_ok_and(|it| it.listed > 0);
         self.has_data && self.restored.as_ref().is_none_or(is_listed) || self.awaits_import()
     }
 
-    /// Returns whether the directory has files of etcd whose data no member has.
+    /// Returns whether the directory has etcd files whose data has not been imported.
     #[must_use]
     pub fn awaits_import(&self) -> bool {
         self.etcd.is_some() && !self.is_imported
     }
 
-    /// Returns the restored copy, if it has the data of a frozen etcd. That etcd can still start.
+    /// Returns the description of the restored data, if it was imported from a frozen etcd. That etcd may still be started on this directory.
     pub(super) fn frozen_copy(&self) -> Option<&Restored> {
         self.restored.iter().flatten().find(|copy| copy.etcd_id != 0)
     }
 }
 
-/// Names the state for an operator.
+/// Describes the state for an operator.
 impl fmt::Display for Directory {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self.state {
@@ -301,13 +300,13 @@ impl fmt::Display for Directory {
     }
 }
 
-/// Reads the seeds of a start that was told to join.
+/// Reads the seeds that were recorded by an earlier start that was configured to join a cluster.
 fn read_joining(files: &impl Files, home: Home) -> io::Result<Option<Vec<String>>> {
     let mark = files.read_mark(&home.path(layout::JOINING))?;
     Ok(mark.map(|text| String::from_utf8_lossy(&text).lines().map(str::to_owned).collect()))
 }
 
-/// Reads the description of a restored copy, unless it is left over from another server than `identity`.
+/// Reads the marker file that describes restored data. Returns `None` if it is missing, or is left over from a server other than `identity`.
 fn read_restored(
     files: &impl Files,
     home: Home,
@@ -320,7 +319,7 @@ fn read_restored(
     })
 }
 
-/// Returns the folder that has a member's files, or else `preferred`.
+/// Returns the folder that has a member's data, or else one that has traces of a member, or else `preferred`.
 ///
 /// # Errors
 /// When a folder cannot be listed.
@@ -339,11 +338,12 @@ pub fn find_home(files: &impl Files, preferred: Home) -> io::Result<Home> {
     Ok(found.unwrap_or(preferred))
 }
 
-/// Returns the quarantines whose data the server `identity` copies from its cluster. Only it may delete
-/// them, once it votes and has caught up. Before it has a cluster, any may be among them.
+/// Returns the quarantine directories whose data the server `identity` is copying again from its cluster.
+///
+/// Only that server may delete them, once it votes and has caught up. While it has no cluster, all quarantines of corrupt or replaced data are returned, because any of them may belong to the cluster that it will join.
 ///
 /// # Errors
-/// When the home cannot be listed.
+/// When the member directory cannot be listed.
 pub fn awaited_quarantines(
     files: &impl Files,
     home: Home,
@@ -364,7 +364,7 @@ pub fn awaited_quarantines(
     Ok(files.names(home.dir())?.iter().filter_map(is_awaited).collect())
 }
 
-/// Returns the paths and sizes of the quarantines that only the operator deletes.
+/// Returns the paths and sizes of the quarantine directories of removed or replaced servers, which the operator must delete.
 ///
 /// # Errors
 /// When a folder or a file cannot be read.

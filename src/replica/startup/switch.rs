@@ -1,12 +1,11 @@
-//! Moves the files of a server into a quarantine, and those of the next server into their place.
+//! Replaces a member's files in a crash-safe way: moves the old files into a quarantine directory, and the staged files into their place.
 //!
 //! ```text
 //!   write mokv-incoming/ ──> ready ──> quarantine the old files ──> moving ──> move the new files in
 //!   a start deletes it       a start continues from here on
 //! ```
 //!
-//! So a crash leaves the old member or the new one, and no old file is touched before the new ones
-//! are durable.
+//! A crash thus leaves either the old member or the new one, and no old file is touched before the new files are durable.
 
 use std::io;
 
@@ -15,8 +14,7 @@ use super::layout::{self, Home, Quarantine, is_data, is_of_storage};
 use crate::storage::{FileName, verify};
 use crate::types::NodeId;
 
-/// Returns the quarantine for the files of a server that has left. It is never one that has files
-/// already, as after an operator has copied those back.
+/// Returns an unused quarantine directory for the files of the server `node`. The usual name may already contain files, as after an operator has copied them back; the id is then incremented until the name is free.
 pub(super) fn unused_quarantine(files: &impl Files, mut node: NodeId) -> io::Result<Quarantine> {
     let is_used = |node| -> io::Result<bool> {
         let name = Quarantine::Left(node).name();
@@ -29,13 +27,11 @@ pub(super) fn unused_quarantine(files: &impl Files, mut node: NodeId) -> io::Res
     Ok(Quarantine::Left(node))
 }
 
-/// Removes the files that no recovery reads: spare segments, unfinished snapshots and the older one. A member keeps
-/// room for one more snapshot beside the rest, so the next server's copy then fits beside the quarantine.
+/// Deletes the files that recovery does not read: spare segments, unfinished snapshots and older snapshots. A member keeps enough space for one more snapshot, so the next server's data then fits next to the quarantine.
 ///
-/// The quarantine may be the last copy of some writes. If its newest snapshot or its log is damaged, a salvage may need
-/// the older snapshot, so that stays.
+/// The quarantine may be the last copy of some writes. If the newest snapshot or the log is corrupt, a salvage may need the older snapshots, so they are kept.
 pub(super) fn remove_surplus(files: &mut impl Files, home: Home) -> io::Result<()> {
-    // The newest snapshot may have got its name just before the end.
+    // The newest snapshot may have been renamed just before the server stopped. Make that durable before deleting the older ones.
     files.sync(home.dir())?;
 
     let mut surplus = Vec::new();
@@ -58,7 +54,7 @@ pub(super) fn remove_surplus(files: &mut impl Files, home: Home) -> io::Result<(
     surplus.iter().try_for_each(|file| files.clear(&home.path(&file.to_string())))
 }
 
-/// Moves the files of storage into a quarantine, and returns its path.
+/// Moves the member's identity, log and snapshot files into a quarantine directory, and returns its path.
 pub(super) fn move_to_quarantine(
     files: &mut impl Files,
     home: Home,
@@ -73,45 +69,50 @@ pub(super) fn move_to_quarantine(
 
 pub(super) fn finish_quarantine(files: &mut impl Files, home: Home, path: &str) -> io::Result<()> {
     files.move_all(home.dir(), path, is_of_storage)?;
-    // If a power cut brought the mark back, the files of the next server would be moved.
+    // Remove the marker durably. If it reappeared after a power cut, the next start would quarantine the new server's files too.
     files.clear(&join(path, layout::INCOMPLETE))
 }
 
-/// Replaces the old files by those that are staged in `home`. Returns the quarantine of the old ones, if
-/// this call has made it.
+/// Replaces the old files with the files that are staged in `home`, or continues an interrupted replacement. Returns the path of the quarantine directory, if this call has moved the old files there.
 pub(super) fn switch(files: &mut impl Files, home: Home) -> io::Result<Option<String>> {
     let staged = home.path(layout::STAGED);
     let mut quarantined = None;
     let [ready, moving] = [layout::READY, layout::MOVING].map(|name| join(&staged, name));
+
     if let Some(name) = files.read_mark(&ready)? {
         let quarantine = Quarantine::parse(&String::from_utf8_lossy(&name));
         for old in [Home::Top, Home::Member] {
             quarantined =
                 quarantined.or(retire(files, old, quarantine)?.map(|it| home.path(&it.name())));
         }
+
         if home == Home::Member {
             let marks = [layout::FORMER_MEMBER, layout::FORCED, layout::QUOTA_ENFORCED];
             let is_kept = |name: &str| marks.contains(&name) || Quarantine::parse(name).is_some();
             files.move_all("", home.dir(), is_kept)?;
             files.clear(layout::IMPORTED)?;
         }
+
         if files.has(&join(&staged, layout::IMPORTED))? {
             mark_taken_over(files)?;
         }
         files.clear(layout::EXPELLED)?;
+
+        // The old files are gone. Record that, so that a repeated call does not take the new files for old ones.
         files.execute(&FileOp::Rename { from: ready, to: moving })?;
         files.sync(&staged)?;
     }
+
     files.move_all(&staged, home.dir(), |name| name != layout::MOVING)?;
     files.clear(&staged)?;
     Ok(quarantined)
 }
 
-/// Notes that the member has what `etcdutl` has restored, if there is such a restore.
+/// Records that the restore by `etcdutl` was imported, if the directory has such a restore.
 pub(super) fn mark_taken_over(files: &mut impl Files) -> io::Result<()> {
     if files.etcd()?.is_some_and(|etcd| etcd.is_restored) {
         files.set(layout::TAKEN_OVER)?;
-        // An empty mark would also cover any later restore.
+        // The marker of release 0.3.0 counts only while it is empty. Fill it, or any later restore would count as imported too.
         if files.has(layout::TAKEN_OVER_EARLIER)? {
             files.replace(layout::TAKEN_OVER_EARLIER, "see snap/imported\n")?;
         }
@@ -119,7 +120,7 @@ pub(super) fn mark_taken_over(files: &mut impl Files) -> io::Result<()> {
     Ok(())
 }
 
-/// Empties a home of its server's files and marks. Returns the quarantine, if it got any.
+/// Quarantines or deletes the data files in `home`, and deletes the marker files that describe them. Returns `quarantine` if any files were moved there.
 fn retire(
     files: &mut impl Files,
     home: Home,
@@ -140,7 +141,7 @@ fn retire(
     Ok(quarantine)
 }
 
-/// Makes all names durable that a killed process may have changed. The next steps rely on them.
+/// Syncs all folders that a killed process may have changed without syncing them. The following steps assume that the names they see are durable.
 pub(super) fn settle(files: &mut impl Files) -> io::Result<()> {
     let mut dirs = vec!["member".to_owned()];
     dirs.extend(files.has(layout::TAKEN_OVER)?.then(|| "member/snap".to_owned()));

@@ -2,16 +2,16 @@
 //!
 //! | state | the next start |
 //! |---|---|
-//! | interrupted | finishes what a crash has cut short, and continues |
-//! | two members, in `DATA_DIR` and in `DATA_DIR/member/mokv` | is refused until one set of files is moved away |
-//! | restored by etcdutl; used by etcd, frozen | sets any data of mökv aside, imports, and continues as restored |
-//! | used by etcd | joins the other members if they have migrated and have a leader, and is otherwise refused |
-//! | removed by `etcdctl member remove`; superseded by a forced cluster | is refused, and keeps the data |
-//! | restored | founds a cluster with a majority of its members, or joins theirs |
-//! | healing | goes on rebuilding from its peers, and refuses a force |
-//! | member | recovers its log. It treats data without a readable identity as damaged |
-//! | former member | joins as a new member, and founds no cluster |
-//! | empty | joins the cluster of its seeds, or founds one |
+//! | interrupted | finishes the change that a crash has interrupted, and continues |
+//! | two members, in `DATA_DIR` and in `DATA_DIR/member/mokv` | fails until one set of files is moved away |
+//! | restored by etcdutl; used by etcd, frozen | quarantines any data of mökv, imports etcd's data, and continues as restored |
+//! | used by etcd | joins the other members if they have migrated and have a leader, and otherwise fails |
+//! | removed by `etcdctl member remove`; fenced by a forced recovery | fails, and keeps the data |
+//! | restored | bootstraps a cluster with a majority of its members, or joins theirs |
+//! | healing | continues to copy the data from its peers, and rejects `force-new-cluster` |
+//! | member | recovers its log. Data without a readable identity is treated as corrupt |
+//! | former member | joins as a new member, and never bootstraps a cluster |
+//! | empty | joins the cluster of its seeds, or bootstraps one |
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -28,46 +28,46 @@ use crate::replica::membership::recovery::RecoveryOrder;
 use crate::replica::waiting::Waiting;
 use crate::types::{Member, NodeId, ServerInfo};
 
-/// The settings that a start depends on.
+/// The inputs of a start, apart from the data directory: the settings, and the reason why this process restarts its replica, if it does.
 #[derive(Clone, Debug)]
 pub struct Intent {
     /// The operator's settings.
     pub settings: MemberSettings,
     /// The path of the data directory, for messages.
     pub data_dir: String,
-    /// Its settings for peers.
+    /// The addresses and listeners for peers.
     pub peers: PeerSettings,
-    /// The address at which it may find itself among its seeds.
+    /// This server's own socket address, by which it recognizes itself among its resolved seeds.
     pub addr: SocketAddr,
-    /// It has seeds other than itself, or expects other servers.
+    /// This server has seeds other than itself, or is configured to expect other initial members.
     pub has_others: bool,
-    /// Its seeds other than itself.
+    /// The configured seeds, without this server's own address.
     pub seeds: Vec<String>,
-    /// The damage that it has found while it ran.
+    /// The corruption that the previous replica of this process found while it was running.
     pub damage: Option<String>,
-    /// It has just been removed for its silence.
+    /// Set if the dead-member timeout has just removed the previous replica of this process, so that this one rejoins.
     pub rejoin: Option<Rejoin>,
-    /// `mokv recover` has just stopped it for this order.
+    /// Set if `mokv recover` has just stopped the previous replica, so that this start forces a new cluster.
     pub recovery: Option<RecoveryOrder>,
     /// The size of a segment of the log.
     pub segment_bytes: u64,
 }
 
 impl Intent {
-    /// Returns the home of a new or newly restored member.
+    /// Returns the folder in which a new or newly restored member keeps its files.
     #[must_use]
     pub fn home(&self) -> Home {
         if self.settings.has_data_in_member { Home::Member } else { Home::Top }
     }
 
-    /// Returns the entry of this server in a configuration, with this address for peers.
+    /// Returns this server's member record for a Raft configuration, with `peer_addr` as its peer address.
     pub(super) fn server(&self, peer_addr: &str) -> Member {
         let MemberSettings { node_name: name, advertise_rpc_addr: rpc_addr, .. } =
             self.settings.clone();
         Member { name, peer_addr: peer_addr.to_owned(), rpc_addr }
     }
 
-    /// Describes this server for others.
+    /// Returns the description of this server for state requests and responses.
     pub(super) fn describe(&self, id: NodeId, peer_addr: &str) -> ServerInfo {
         ServerInfo {
             cluster_name: self.settings.cluster_name.clone(),
@@ -75,7 +75,7 @@ impl Intent {
         }
     }
 
-    /// Returns the copy in a directory if it would begin alone, although it may be the seed of other copies.
+    /// Returns the restored data in `dir`, if the server should listen for peers before it bootstraps alone. That is the case if the restore lists no members, but other restored servers could have this server as their seed.
     pub(super) fn lone_copy<'a>(&self, dir: &'a Directory) -> Option<&'a Restored> {
         let is_lone = dir.state == DirState::Restored { listed: 0, founded: None };
         let may_have_peers =
@@ -83,47 +83,47 @@ impl Intent {
         if may_have_peers { dir.restored.iter().flatten().next() } else { None }
     }
 
-    /// Returns whether a copy that was restored for so many members needs no ballot.
+    /// Returns whether a server that was restored for `listed` members bootstraps alone, without a Paxos round.
     pub(super) fn founds_alone(&self, listed: usize) -> bool {
         listed <= 1 && !self.has_others
     }
 }
 
-/// One step of a start. All but the last two are followed by another.
+/// One step of a start. `Open` and `Refuse` end the start; after any other step, the directory is read again to choose the next.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Move the remaining files of a home into this quarantine.
+    /// Move the remaining files of a member directory into the quarantine directory at this path.
     FinishQuarantine(Home, String),
-    /// Delete the unfinished files of the next server.
+    /// Delete the incomplete staged files.
     DropStaged(Home),
-    /// Replace the files of this home by those of the next server.
+    /// Replace the files in this member directory with the staged files.
     Switch(Home),
-    /// Stage what `etcdutl` has restored, or a frozen etcd has left.
+    /// Stage the data that `etcdutl` has restored, or that a frozen etcd has left.
     Import,
-    /// Ask whether the other members have moved from etcd, and join them. Otherwise this refusal follows.
+    /// Ask whether the other members have migrated from etcd, and join them if so. Otherwise fail with this error.
     AskForSeat(Refusal),
-    /// Give a directory of release 0.3.0 the marks of this one. Only `legacy` chooses this step.
+    /// Bring a directory that release 0.3.0 has left up to date. Only `legacy.rs` chooses this step.
     Convert(Conversion),
-    /// Ask whether the cluster has a leader. If not, stage the data as that of a new one.
+    /// Check that the old cluster no longer works, and then stage this member's data as a new cluster.
     Force,
-    /// Stage a restored copy as a member of the cluster that it has founded or found.
+    /// Turn the restored server into a member of the cluster that it has bootstrapped or found.
     Adopt,
-    /// Recover the data, or heal if it is damaged, and run.
+    /// Recover the data, or heal if it is corrupt, and run the replica.
     Open,
-    /// End the process, and change nothing.
+    /// End the process with this error, and change nothing.
     Refuse(Refusal),
 }
 
-/// The change of a [`Step::Convert`].
+/// What a [`Step::Convert`] does to a directory of release 0.3.0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Conversion {
-    /// Record that the restore of `etcdutl` beside the data was ignored.
+    /// Record that the restore by `etcdutl` is ignored, because the member's data is newer.
     IgnoreRestore,
-    /// Stage the backup with which a force has begun.
+    /// Finish an interrupted forced recovery by staging its backup file.
     FinishForce,
 }
 
-/// Returns the next step. The first rule that matches wins.
+/// Returns the next step of a start. The first rule that matches wins.
 pub(super) fn next(dir: &Directory, intent: &Intent) -> Step {
     let path = &intent.data_dir;
     let forces = intent.settings.force_new_cluster && !dir.is_forced;
@@ -157,10 +157,10 @@ pub(super) fn next(dir: &Directory, intent: &Intent) -> Step {
             let mark = format!("{path}/{}", dir.home.path(layout::RESTORED));
             Step::Refuse(Refusal::damaged_restore(&mark, cause))
         }
-        // The other founders rely on this server's id.
+        // The cluster is already chosen, and the other initial members rely on this server's id. So enter it, whatever the settings say now.
         DirState::Restored { founded: Some(_), .. } => Step::Adopt,
         DirState::Restored { listed, .. } if intent.founds_alone(*listed) => Step::Adopt,
-        // A forced copy takes part in the ballots too, or other copies would found a second cluster.
+        // Run the bootstrap Paxos even with `force-new-cluster`. Otherwise the other restored servers would bootstrap a second cluster.
         DirState::Restored { .. } => Step::Open,
 
         DirState::Member(_) if intent.recovery.is_some() => Step::Force,
@@ -175,16 +175,16 @@ pub(super) fn next(dir: &Directory, intent: &Intent) -> Step {
     }
 }
 
-/// Returns whether the etcd of this directory may have other members, which have migrated without it.
+/// Returns whether the etcd member in this directory may have peers that have migrated to mökv without it.
 fn may_have_seat(dir: &Directory, etcd: EtcdFiles, intent: &Intent) -> bool {
-    // The database of an emptied member may list no members, and the flags of a first member list none.
+    // An empty peer list proves nothing if the member may have been emptied: its database may then list no members, and neither do the flags of a cluster's first member.
     let may_be_emptied =
         !dir.has_data && (intent.has_others || !etcd.has_keys() && !is_local(&intent.peers.addr));
     dir.etcd_member.as_ref().is_some_and(|member| !member.others.is_empty() || may_be_emptied)
 }
 
 impl Step {
-    /// Returns whether the step only finishes earlier work, and reads no stored address.
+    /// Returns whether the step only finishes earlier work. Such a step reads no stored address, so the address chosen with it is not final.
     #[must_use]
     pub fn is_preliminary(&self) -> bool {
         use Step::{Adopt, Convert, DropStaged, FinishQuarantine, Switch};
@@ -200,7 +200,7 @@ impl Step {
 }
 
 impl Directory {
-    /// Returns the reason why a server in this directory founds no empty cluster, whatever its settings allow.
+    /// Returns the reason why a server in this directory must not bootstrap an empty cluster, even if its settings allow that.
     pub(super) fn bootstrap_ban(&self, intent: &Intent) -> Option<Waiting> {
         let has_cluster = self.identity.is_some_and(|identity| identity.cluster.is_some());
         let has_lost_flags = intent.settings.initial_state == Some(InitialState::Omitted);
@@ -213,7 +213,7 @@ impl Directory {
         }
     }
 
-    /// Says what a server does after [`Step::Open`], for an operator.
+    /// Describes, for an operator, what the server will do after [`Step::Open`].
     #[must_use]
     pub fn outlook(&self, intent: &Intent) -> &'static str {
         match self.state {
@@ -248,7 +248,7 @@ impl Directory {
     }
 }
 
-/// Says what a start does, for an operator.
+/// Describes the step for an operator.
 impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
