@@ -1,4 +1,6 @@
-//! A header and bytes in one allocation of the [`pool`], which clones share behind one pointer.
+//! A reference-counted, immutable byte string with a 64-bit header, in one allocation from the [`pool`].
+//!
+//! It works like an `Arc<[u8]>`, but is only one pointer wide and does not need the global allocator. Each version of a key is stored in one such block.
 #![allow(unsafe_code, reason = "the shared pointers of libraries use only the global allocator")]
 
 use std::fmt;
@@ -7,7 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering, fence};
 
 use super::{pool, prefetch};
 
-/// The shared allocation. The bytes follow the head.
+/// A pointer to a reference-counted allocation: a `Head`, directly followed by the bytes.
 pub(super) struct Block(NonNull<Head>);
 
 struct Head {
@@ -17,13 +19,13 @@ struct Head {
     header: u64,
 }
 
-// SAFETY: only the count of clones changes, and that is atomic.
+// SAFETY: a block is immutable except for its reference count, which is atomic.
 unsafe impl Send for Block {}
-// SAFETY: likewise.
+// SAFETY: shared references change only the reference count, which is atomic.
 unsafe impl Sync for Block {}
 
 impl Block {
-    /// Copies `parts`, one after another, and appends what `trailer` returns for them.
+    /// Allocates a block with the concatenation of `parts`, followed by the bytes that `trailer` computes from that concatenation, such as a checksum.
     pub(super) fn new<const N: usize>(
         header: u64,
         parts: &[&[u8]],
@@ -33,8 +35,8 @@ impl Block {
         let short_len = u32::try_from(len).expect("a version has less than 4 GiB");
         let (memory, slab) = pool::allocate(size_of::<Head>() + len);
         let head = memory.cast::<Head>();
-        // SAFETY: the memory is new and aligned, and has room for the head and `len` bytes. `trailer`
-        // sees only bytes that were written.
+
+        // SAFETY: the memory is new, aligned, and large enough for the head and `len` bytes. `trailer` sees only bytes that were already written.
         unsafe {
             head.write(Head { clones: AtomicUsize::new(1), len: short_len, slab, header });
             let start = head.add(1).cast::<u8>().as_ptr();
@@ -58,12 +60,12 @@ impl Block {
         }
     }
 
-    /// Returns a number that only the clones of this block have.
+    /// Returns the address of the allocation, which identifies this block and its clones.
     pub(super) fn address(&self) -> usize {
         self.0.addr().get()
     }
 
-    /// Asks for the first two cache lines, without waiting for them.
+    /// Prefetches the first two cache lines of the block.
     pub(super) fn prefetch(&self) {
         prefetch::line(self.0.as_ptr());
         prefetch::line(self.0.as_ptr().wrapping_byte_add(prefetch::LINE_BYTES));
@@ -74,13 +76,13 @@ impl Block {
         Block::memory_bytes_for(self.bytes().len())
     }
 
-    /// Returns the same for a block of this length.
+    /// Returns the size of the allocation for a block of `len` bytes.
     pub(super) fn memory_bytes_for(len: usize) -> usize {
         pool::rounded(size_of::<Head>() + len)
     }
 
     fn head(&self) -> &Head {
-        // SAFETY: the allocation lasts as long as any clone.
+        // SAFETY: the allocation is freed only when the last clone is dropped.
         unsafe { self.0.as_ref() }
     }
 }
@@ -97,11 +99,12 @@ impl Drop for Block {
         if self.head().clones.fetch_sub(1, Ordering::Release) > 1 {
             return;
         }
-        // Other threads have finished reading.
+
+        // As in `Arc`, this fence orders the reads of all other threads before the deallocation.
         fence(Ordering::Acquire);
         let slab = self.head().slab;
         let bytes = size_of::<Head>() + self.bytes().len();
-        // SAFETY: `new` has allocated it so, and this was the last clone.
+        // SAFETY: `new` allocated the memory with this slab and size, and this was the last clone.
         unsafe { pool::free(self.0.cast(), slab, bytes) };
     }
 }

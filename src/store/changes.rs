@@ -1,14 +1,13 @@
-//! Collects the changes of the newest versions, for the executors that have copies of parts of the table.
+//! Collects newly written versions for the workers, each of which serves gets from its own copy of one shard of the keys.
 
 use super::{Store, Version};
 
-/// The changes since the last call of [`Store::take_changes`].
+/// The versions that were written since the last call of [`Store::take_changes`].
 #[derive(Debug, Default)]
 pub struct Changes {
-    /// The store was emptied before these changes.
+    /// True if the store was cleared before these changes, so the shards must be cleared first.
     pub is_cleared: bool,
-    /// Each new version, with the memory that stays in use until a copy has it: its own, and that of the
-    /// version that it replaces.
+    /// Each new version, with the bytes that stay allocated until the shard has applied it: its own size plus that of the version that it replaces.
     pub versions: Vec<(Version, usize)>,
 }
 
@@ -20,8 +19,9 @@ impl Changes {
 }
 
 impl Store {
-    /// Returns the changes since the last call, if there are any and they are published. Those of a paused
-    /// command have a later revision than the store, and no reader may see them yet.
+    /// Takes the changes since the last call. Returns `None` if there are none, or if the store does not publish changes.
+    ///
+    /// The changes of a paused command are included. They have a later revision than the store, and must not be shown to readers until the command finishes.
     pub fn take_changes(&mut self) -> Option<Changes> {
         let changes = self.changes.as_mut()?;
         (changes.is_cleared || !changes.versions.is_empty()).then(|| std::mem::take(changes))

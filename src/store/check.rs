@@ -1,4 +1,6 @@
-//! Checks requests before they are logged. What passes has an outcome on every state of the store.
+//! Validates range and transaction requests before they are proposed.
+//!
+//! These checks do not depend on the stored data. A request that passes them has a defined outcome on any state of the store.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,39 +14,39 @@ use crate::proto::etcdserverpb::{
 };
 use crate::types::{Format, MAX_KEY_BYTES, MAX_TXN_BYTES, MAX_VALUE_BYTES};
 
-/// An end of a range that is beyond every key.
+/// An exclusive range end that sorts after every valid key.
 static BEYOND: [u8; MAX_KEY_BYTES + 1] = [u8::MAX; MAX_KEY_BYTES + 1];
 
-/// The limits of a transaction. A member checks its own settings when it admits one. Apply checks
-/// only those [of the format](TxnLimits::of), so members with different settings stay the same.
+/// The size limits of a transaction.
+///
+/// A member checks its configured limits before it proposes a transaction. Apply checks only the fixed limits [of the log format](TxnLimits::of), so that members with different settings do not diverge.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TxnLimits {
-    /// Its encoded size.
+    /// The maximum encoded size.
     pub bytes: usize,
-    /// The operations or compares in one of its lists.
+    /// The maximum length of each list: the compares, the success branch and the failure branch.
     pub operations: usize,
 }
 
 impl TxnLimits {
-    /// The defaults of etcd.
+    /// etcd's default limits: 1.5 MiB per request, and 128 operations per list.
     pub const DEFAULT: TxnLimits = TxnLimits { bytes: 3 << 19, operations: 128 };
-    /// The most that a setting can allow.
+    /// The highest limits that can be configured.
     pub const CEILING: TxnLimits = TxnLimits { bytes: MAX_TXN_BYTES, operations: 1 << 16 };
 
-    /// Returns the limits of the log.
+    /// Returns the limits that apply enforces on logged transactions in `format`.
     #[must_use]
     pub fn of(format: Format) -> TxnLimits {
         if format < Format::LARGE { TxnLimits::DEFAULT } else { TxnLimits::CEILING }
     }
 
-    /// Returns the most operations and compares of a transaction and those in it.
+    /// Returns the limit on the total number of operations and compares, including those of nested transactions.
     #[must_use]
     pub fn all_operations(self) -> usize {
         (8 * self.operations).clamp(1024, TxnLimits::CEILING.operations)
     }
 
-    /// Returns the largest request of any call, before and after decompression. It leaves space for
-    /// fields of later versions.
+    /// Returns the maximum size of a request message of any RPC, compressed or not. It leaves space for fields that later versions may add.
     #[must_use]
     pub const fn message_bytes(self) -> usize {
         let least = 2 * (MAX_KEY_BYTES + MAX_VALUE_BYTES);
@@ -53,7 +55,7 @@ impl TxnLimits {
     }
 }
 
-/// Checks a transaction and those in it. Returns the [work](super::Store::work) of the check.
+/// Validates a transaction, including nested ones. Returns the [work](super::Store::work) that the validation took, for the caller to charge.
 ///
 /// # Errors
 /// When a key or an option is invalid, or the transaction writes a key twice.
@@ -61,7 +63,7 @@ pub fn check_txn(request: &TxnRequest, limits: TxnLimits) -> Result<usize, Store
     let mut left = limits.all_operations();
     check_operations(request, limits.operations, &mut left)?;
 
-    // Most transactions have one write, which conflicts with none. They need no sets of keys.
+    // A single write cannot conflict with another, so most transactions skip building the write set.
     let writes = count_writes(request);
     if writes > 1 {
         Written::by_txn(request, Format::LATEST)?;
@@ -69,8 +71,7 @@ pub fn check_txn(request: &TxnRequest, limits: TxnLimits) -> Result<usize, Store
     Ok((limits.all_operations() - left + writes) / 4)
 }
 
-/// Returns whether a [checked](check_txn) transaction may delete a key that it has put, which needs
-/// [`Format::PUT_THEN_DELETE`].
+/// Returns whether a [validated](check_txn) transaction may delete a key that it has put earlier. That is allowed only from [`Format::PUT_THEN_DELETE`] on.
 #[must_use]
 pub fn deletes_own_put(request: &TxnRequest) -> bool {
     let mut operations = request.success.iter().chain(&request.failure);
@@ -89,10 +90,10 @@ fn count_writes(request: &TxnRequest) -> usize {
     counts.sum()
 }
 
-/// Checks a read.
+/// Validates a range request.
 ///
 /// # Errors
-/// When the key or the order is invalid.
+/// When the key is empty, or the sort order or target is unknown.
 pub fn check_range(request: &RangeRequest) -> Result<(), StoreError> {
     check_start(&request.key)?;
     let is_known = SortOrder::try_from(request.sort_order).is_ok()
@@ -100,7 +101,7 @@ pub fn check_range(request: &RangeRequest) -> Result<(), StoreError> {
     if is_known { Ok(()) } else { Err(StoreError::InvalidSort) }
 }
 
-/// Returns the length of the longest key at which a range of a transaction begins.
+/// Returns the length of the longest start key among the compares, ranges and deletes of a transaction.
 pub(super) fn longest_start(request: &TxnRequest) -> usize {
     let operations = request.success.iter().chain(&request.failure);
     let starts = operations.map(|operation| match &operation.request {
@@ -112,8 +113,7 @@ pub(super) fn longest_start(request: &TxnRequest) -> usize {
     starts.chain(request.compare.iter().map(|compare| compare.key.len())).max().unwrap_or(0)
 }
 
-/// Checks the start of a range. It may be longer than any key: the next page of a list begins at
-/// the last key and a zero byte.
+/// Validates the start key of a range. Its length is not limited: clients request the next page of a list from the last key plus a zero byte, which may exceed the maximum key length.
 fn check_start(key: &[u8]) -> Result<(), StoreError> {
     if key.is_empty() { Err(StoreError::EmptyKey) } else { Ok(()) }
 }
@@ -137,6 +137,7 @@ fn check_put(request: &PutRequest) -> Result<(), StoreError> {
     Ok(())
 }
 
+/// Validates each operation, and the length of each list against `most`. `left` is the number of operations and compares that the whole transaction may still have.
 fn check_operations(request: &TxnRequest, most: usize, left: &mut usize) -> Result<(), StoreError> {
     let TxnRequest { compare, success, failure } = request;
     for count in [compare.len(), success.len(), failure.len()] {
@@ -145,6 +146,7 @@ fn check_operations(request: &TxnRequest, most: usize, left: &mut usize) -> Resu
             return Err(StoreError::TooManyOperations);
         }
     }
+
     compare.iter().try_for_each(|compare| check_start(&compare.key))?;
     for RequestOp { request } in success.iter().chain(failure) {
         match request.as_ref().ok_or(StoreError::KeyNotFound)? {
@@ -157,7 +159,7 @@ fn check_operations(request: &TxnRequest, most: usize, left: &mut usize) -> Resu
     Ok(())
 }
 
-/// Returns the first key after the range of a delete.
+/// Returns the exclusive end of the range that a delete covers.
 fn end_of(DeleteRangeRequest { key, range_end, .. }: &DeleteRangeRequest) -> Bytes {
     match **range_end {
         [] => [key, &[0][..]].concat().into(),
@@ -166,18 +168,20 @@ fn end_of(DeleteRangeRequest { key, range_end, .. }: &DeleteRangeRequest) -> Byt
     }
 }
 
-/// The ranges that a transaction has deleted so far. It must put no key in them.
+/// The key ranges that a transaction has deleted so far. The transaction must not put any key in them.
 #[derive(Default)]
 pub struct Deleted(Written);
 
 impl Deleted {
-    /// Adds the next delete. Returns the parts of its range that no earlier one covers, in ascending order.
+    /// Records the next delete. Returns the parts of its range that no earlier delete covers, in ascending order.
     pub fn add(&mut self, delete: &DeleteRangeRequest) -> Vec<RangeRequest> {
         let mut next = &delete.key;
         let end = end_of(delete);
         let mut gaps = Vec::new();
+
         let before = self.0.deletes.range::<Bytes, _>(..next).next_back();
         let within = self.0.deletes.range::<Bytes, _>(next..).take_while(|(it, _)| **it < end);
+        // The empty range at `end` is a sentinel that yields the last gap.
         for (start, after) in before.into_iter().chain(within).chain([(&end, &end)]) {
             if next < start {
                 let key = next.clone();
@@ -186,35 +190,36 @@ impl Deleted {
             }
             next = next.max(after);
         }
+
         self.0.delete(delete.key.clone(), end);
         gaps
     }
 }
 
-/// The keys that operations write.
+/// The keys that the operations of a transaction put, and the ranges that they delete.
 #[derive(Default)]
 struct Written {
     puts: BTreeSet<Bytes>,
-    /// The starts and ends of ranges, of which none touches another.
+    /// Maps the start of each deleted range to its exclusive end. Overlapping and adjacent ranges are merged.
     deletes: BTreeMap<Bytes, Bytes>,
 }
 
 impl Written {
-    /// Returns what a transaction may write. Only one of its lists is executed, so both may write
-    /// the same key.
+    /// Returns everything that a transaction may write. Only one branch is executed, so the two branches may write the same key.
     fn by_txn(request: &TxnRequest, format: Format) -> Result<Written, StoreError> {
         let mut written = Written::by_all(&request.success, format)?;
         written.add(Written::by_all(&request.failure, format)?);
         Ok(written)
     }
 
-    /// Returns what a list may write. As in etcd, a key has one write, except that an inner transaction may delete what
-    /// an earlier inner one has put.
+    /// Returns everything that one branch may write, or an error if it writes a key twice. As in etcd, there is one exception: a nested transaction may delete a key that an earlier nested transaction has put.
     fn by_all(operations: &[RequestOp], format: Format) -> Result<Written, StoreError> {
         let mut all = Written::default();
+        // The puts of this branch itself, without those of nested transactions.
         let mut own = Written::default();
         let has_inner =
             operations.iter().any(|it| matches!(it.request, Some(Request::RequestTxn(_))));
+
         for RequestOp { request } in operations {
             let is_new = match request {
                 Some(Request::RequestPut(PutRequest { key, .. })) => {
@@ -244,6 +249,7 @@ impl Written {
                 return Err(StoreError::DuplicateKey);
             }
         }
+
         Ok(all)
     }
 
@@ -252,6 +258,7 @@ impl Written {
         other.deletes.into_iter().for_each(|(start, end)| self.delete(start, end));
     }
 
+    /// Adds a deleted range, and merges it with the ranges that it overlaps or touches.
     fn delete(&mut self, mut start: Bytes, mut end: Bytes) {
         while start < end {
             let before = self.deletes.range::<Bytes, _>(..=&end).next_back();

@@ -1,7 +1,6 @@
-//! Records which calls of `Lock` and `Campaign` rely on the key of a candidate.
+//! Tracks which `Lock` and `Campaign` calls depend on the key of a lock or election candidate.
 //!
-//! A retried call shares its key with the cancelled one, so neither may simply delete it. Each call
-//! logs a claim instead, and its member withdraws that unless it grants the lock.
+//! A retried call uses the same key as the cancelled call before it. If the cancelled call deleted that key, it would remove the retry from the queue. So each call logs a *claim* on the key, and its member logs a *withdrawal* unless the call obtains the lock. The key is deleted with the withdrawal of its last claim.
 //!
 //! ```text
 //!   no key ── Claim ──> claimed ── Withdrawal of the last claim ──> no key
@@ -10,11 +9,9 @@
 //!                      unclaimed: withdrawals do not affect it
 //! ```
 //!
-//! The claims end when a transaction has a put of the key in either branch. etcd's client libraries
-//! take over an existing key with such a transaction.
+//! All claims on a key are dropped when a transaction has a put of that key in either branch, because etcd's client libraries take over an existing key with such a transaction.
 //!
-//! A claim with an unknown outcome may reach the log after its withdrawal. That withdrawal therefore
-//! begins a new epoch, in which earlier claims have no effect. Calls that are still open claim again.
+//! A claim whose outcome is unknown may reach the log after its withdrawal, and would then never be withdrawn. Such a withdrawal therefore starts a new epoch, and claims of earlier epochs are ignored. Calls that are still waiting log their claims again.
 
 use std::collections::BTreeMap;
 
@@ -26,19 +23,19 @@ use super::{Applied, Effect, Item, StateHash, Store, Version};
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::types::{Claim, ClaimPart, Command, Format, KeyClaim, Revision, UserId, Withdrawal};
 
-/// The most claims on a key. With more, it becomes unclaimed, and stays until its lease ends.
+/// The maximum number of claims on one key. One more drops all claims, and the key then stays until its lease ends.
 const MAX_KEY_CLAIMS: usize = 1 << 16;
-/// The most claims in a part of a snapshot. With the longest keys, it takes half a frame.
+/// The maximum number of claims in one snapshot part. With the longest keys, such a part fills half a frame.
 const MAX_PART_CLAIMS: usize = 256;
-/// The memory of a claimed key beside its bytes.
+/// The memory overhead of a claimed key, excluding the key's bytes.
 const KEY_BYTES: usize = 112;
-/// The memory of a claim in its list, and in the view of a snapshot.
+/// The memory of one claim, including the copy that a running snapshot holds.
 const CLAIM_BYTES: usize = 56;
 
-/// In ascending order.
+/// The ids of the claims on one key, in ascending order.
 type Ids = SmallVec<u64, 2>;
 
-/// The claims on all keys. Each of these keys exists, and has a lease.
+/// The claims of `Lock` and `Campaign` calls, by key. Every claimed key exists and has a lease.
 #[derive(Debug, Default)]
 pub(super) struct Claims {
     epoch: u64,
@@ -54,16 +51,19 @@ impl Claims {
         ids
     }
 
-    /// Sets the claims on a key that has none.
+    /// Sets the claims on a key, which must have none.
     fn set(&mut self, key: &[u8], ids: Ids) {
+        debug_assert!(!self.by_key.contains_key(key), "the old claims must be taken first");
+        debug_assert!(ids.is_sorted(), "claim ids are looked up by binary search");
+
         if !ids.is_empty() {
             self.memory_bytes += memory_bytes(key, &ids);
-            // A shared key would keep its entry of the log in memory.
+            // Copy the key: a shared slice would keep the whole log entry in memory.
             self.by_key.insert(Bytes::copy_from_slice(key), ids);
         }
     }
 
-    /// Ends the claims on the keys that a transaction may put.
+    /// Drops the claims on each key that a transaction puts in either branch. The client has taken such a key over, so a later withdrawal must not delete it.
     pub(super) fn yield_to(&mut self, command: &Command) {
         let Command::Txn(txn) = command else { return };
         for operation in txn.success.iter().chain(&txn.failure) {
@@ -77,12 +77,12 @@ impl Claims {
         self.memory_bytes
     }
 
-    /// Frees a part of removed claims. Returns false if nothing was left.
+    /// Frees the claims on one key, after the store was cleared. Returns false if nothing was left.
     pub(super) fn free_one(&mut self) -> bool {
         self.by_key.pop_last().is_some()
     }
 
-    /// Returns the parts of a snapshot.
+    /// Splits the claims into parts for a snapshot. An epoch above 0 needs a part even if there are no claims.
     pub(super) fn parts(&self) -> Vec<ClaimPart> {
         let all = self.by_key.iter().flat_map(|(key, ids)| ids.iter().map(move |id| (key, *id)));
         let mut all = all.map(|(key, id)| KeyClaim { key: key.clone(), id }).peekable();
@@ -94,7 +94,7 @@ impl Claims {
         parts
     }
 
-    /// Returns the hash, which is that of the empty set before the first claim.
+    /// Returns the hash of all claims and the epoch. Until claims are used it is zero, and so does not change the store's hash.
     pub(super) fn state_hash(&self) -> StateHash {
         let claims = self.by_key.iter().map(|(key, ids)| {
             let key = Version::new(&Item::deleted(key, Revision(0)));
@@ -111,13 +111,13 @@ impl Store {
         self.leases.claims.by_key.get(key).map_or(&[], |ids| ids)
     }
 
-    /// Returns the epoch that a new claim must name.
+    /// Returns the current epoch of lock claims. A claim with an earlier epoch is ignored.
     #[must_use]
     pub fn claim_epoch(&self) -> u64 {
         self.leases.claims.epoch
     }
 
-    /// Adds claims of a snapshot, after its keys.
+    /// Loads lock claims from a snapshot. The keys must be loaded first, because claims on missing keys are dropped.
     pub fn load_claims(&mut self, ClaimPart { epoch, claims }: &ClaimPart) {
         self.leases.claims.epoch = *epoch;
         for KeyClaim { key, id } in claims {
@@ -126,36 +126,42 @@ impl Store {
         }
     }
 
-    /// Applies a claim. Its effect is that of its transaction, or `Unchanged` in a later epoch.
+    /// Applies a claim: runs the transaction that creates its key, and records the claim's id. A claim from an earlier epoch is ignored, with the effect `Unchanged`.
     pub(super) fn claim(&mut self, claim: &Claim) -> Applied {
-        // A faulty peer may have logged it.
+        // Formats before `CLAIMED` have no claims, but a faulty peer may have logged one.
         if self.format < Format::CLAIMED || claim.epoch < self.claim_epoch() {
             return self.unchanged();
         }
+
         let is_new = self.get(&claim.key).is_none();
         let mut ids = self.leases.claims.take(&claim.key);
         let applied = self.apply(&Command::Txn(Box::new(claim.txn())).by(UserId::SERVER));
+
+        // A key that existed without claims stays unclaimed, so that no withdrawal can delete it.
         if applied.result.is_ok() && (is_new || !ids.is_empty()) {
-            // A granted claim is never withdrawn, so the others no longer matter.
+            // A claim that obtained the lock is never withdrawn. The key then stays regardless of its other claims, so they are dropped.
             let is_granted = claim.granted.is_some_and(|id| ids.binary_search(&id).is_ok());
             let is_unclaimed = is_granted || ids.len() >= MAX_KEY_CLAIMS;
             ids = if is_unclaimed { Ids::new() } else { with(ids, claim.id) };
         }
+
         self.set_claims(&claim.key, ids);
         applied
     }
 
-    /// Applies a withdrawal. A repeated one has no effect.
+    /// Removes a claim, and deletes its key if that was the only claim. A repeated withdrawal has no effect.
     pub(super) fn withdraw(&mut self, Withdrawal { key, id, min_epoch }: Withdrawal) -> Applied {
         if self.format < Format::CLAIMED {
             return self.unchanged();
         }
+
         let claims = &mut self.leases.claims;
         claims.epoch = claims.epoch.max(min_epoch);
         let mut ids = claims.take(&key);
         if ids[..] == [id] {
             return self.apply(&Command::Delete { key }.by(UserId::SERVER));
         }
+
         if let Ok(at) = ids.binary_search(&id) {
             ids.remove(at);
         }
@@ -163,7 +169,7 @@ impl Store {
         self.unchanged()
     }
 
-    /// Drops the claims if the key has no lease: salvage may have lost the key.
+    /// Stores the claims on a key, unless the key is missing or has no lease. A salvage may have lost the key.
     fn set_claims(&mut self, key: &[u8], ids: Ids) {
         self.work.charge(size_of_val(&ids[..]) / VISIT_BYTES);
         if self.get(key).is_some_and(|version| version.lease().is_some()) {
@@ -211,7 +217,7 @@ mod tests {
         store.apply(&Command::Claim(Box::new(claim)));
     }
 
-    /// Returns whether the key remains.
+    /// Withdraws claim `id`. Returns whether the key still exists afterwards.
     fn withdraw(store: &mut Store, id: u64, min_epoch: u64) -> bool {
         store.apply(&Command::Withdraw(Box::new(Withdrawal { key: KEY, id, min_epoch })));
         store.get(&KEY).is_some()

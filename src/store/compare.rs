@@ -7,7 +7,7 @@ use super::{Item, Store, Version};
 use crate::proto::etcdserverpb::Compare;
 use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 
-/// Returns the value that a compare names, whatever its target.
+/// Returns the operand of a compare if it is a byte string, and an empty slice otherwise. The compare's target is ignored.
 pub(super) fn expected_value(compare: &Compare) -> &[u8] {
     match &compare.target_union {
         Some(TargetUnion::Value(expected)) => expected,
@@ -15,10 +15,11 @@ pub(super) fn expected_value(compare: &Compare) -> &[u8] {
     }
 }
 
-/// Compares a key with the expected value. A key without a value has 0 as its numbers.
+/// Evaluates a compare against the `version` of one key. For a missing key, the version number, the revisions and the lease count as 0.
 pub(super) fn matches(compare: &Compare, version: Option<&Version>, store: &Store) -> bool {
     let number = |of: fn(Item<'_>) -> i64| version.map(Version::item).map_or(0, of);
-    // An expected value of another kind than the target counts as 0 or empty.
+
+    // If the operand's type does not match the target, the operand counts as 0 or as empty.
     let expected = match (compare.target(), &compare.target_union) {
         (CompareTarget::Version, Some(TargetUnion::Version(expected)))
         | (CompareTarget::Create, Some(TargetUnion::CreateRevision(expected)))
@@ -26,6 +27,7 @@ pub(super) fn matches(compare: &Compare, version: Option<&Version>, store: &Stor
         | (CompareTarget::Lease, Some(TargetUnion::Lease(expected))) => *expected,
         _ => 0,
     };
+
     let order = match (compare.target(), version) {
         (CompareTarget::Version, _) => number(|item| item.writes.cast_signed()).cmp(&expected),
         (CompareTarget::Create, _) => number(|item| item.created.0.cast_signed()).cmp(&expected),
@@ -33,15 +35,16 @@ pub(super) fn matches(compare: &Compare, version: Option<&Version>, store: &Stor
         (CompareTarget::Lease, _) => number(|item| item.lease).cmp(&expected),
         (CompareTarget::Value, Some(version)) => {
             let expected = expected_value(compare);
-            // The checksum covers the whole value, so a small request could have it read gigabytes.
+            // Verify the checksum only if the stored value is not much longer than the operand. Verification reads the whole value, so a small request could otherwise force the store to read gigabytes.
             if version.value_bytes() <= expected.len() + COMPARED_BYTES {
                 store.rely_on(version);
             }
             store.work.compare(version.value_prefix(expected.len() + 1), expected)
         }
-        // A missing value is not the empty one.
+        // A missing key differs from an empty value: as in etcd, every value compare on it fails.
         (CompareTarget::Value, None) => return false,
     };
+
     match compare.result() {
         CompareResult::Equal => order == Ordering::Equal,
         CompareResult::NotEqual => order != Ordering::Equal,

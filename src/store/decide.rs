@@ -1,16 +1,16 @@
-//! Decides a transaction before any of it is executed: which operations run, and whether they may.
+//! Plans a transaction before any of it is executed: evaluates the compares, and checks that the chosen operations can succeed. Execution then cannot fail halfway.
 //!
 //! ```text
-//!   compare ──> check each chosen operation ──> check the quotas ──> execute (`txn`)
+//!   compare ──> check each chosen operation ──> check the quotas ──> execute
 //!                 a read:  widen its limit ──> count its past keys ──> measure its response
 //!                 a nested transaction: compare ──> ...
 //! ```
 //!
-//! Every member refuses alike, so the [charge](Deciding::charge) depends on replicated state alone, and
-//! the way of counting it is a part of the format. The real work is on the store's meter. Each loop
-//! over keys pauses by that, and leaves a [`Task`] to continue with.
+//! A transaction is [charged](Deciding::charge) for the keys that it visits, and rejected if the charge exceeds a limit. All members must reject the same transactions, so the charge depends only on replicated state, and its formula is part of the log format.
 //!
-//! Only the member with the client builds the response.
+//! The actual work differs between members, and is counted separately on the store's work meter. Each loop over keys pauses when the meter reaches the caller's limit, and leaves a [`Task`] from which to continue.
+//!
+//! Only the member that received the request builds the response.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
@@ -32,49 +32,47 @@ use crate::proto::etcdserverpb::{
 };
 use crate::types::{Format, Revision};
 
-/// The most keys that a transaction may be charged for.
+/// The maximum number of key visits that one transaction may be charged for.
 pub const MAX_TXN_VISITS: usize = 1 << 16;
-/// The most bytes that a transaction with writes may be charged for its sorts by value. That is enough
-/// to sort all values that it may return. A value counts once for each step of a binary search among the
-/// results so far.
+/// The maximum number of bytes that a writing transaction may be charged for sorting by value. Each value is charged once per step of a binary search among the results so far. The limit is high enough to sort the largest allowed response.
 pub(super) const MAX_COMPARED_BYTES: usize = 512 << 20;
-/// The most bytes of its response.
+/// The maximum size of a transaction's response.
 const MAX_RESPONSE_BYTES: usize = 256 << 20;
-/// The count of a range is charged as one key in so many.
+/// Counting the keys of a range is charged as one key visit per this many keys.
 const COUNTED_KEYS: usize = 1024;
 
-/// A transaction that is being decided.
+/// The state of a transaction while its compares are evaluated and its operations are checked. The result is a plan of steps to execute.
 #[derive(Debug)]
 pub(super) struct Deciding {
-    /// The revision that it sees.
+    /// The revision at which the transaction reads.
     pub(super) revision: Revision,
-    /// False if no client waits for the response on this member. The plan then has no reads.
+    /// False if no client waits for the response on this member. Reads are then left out of the plan.
     pub(super) responds: bool,
-    /// The plan has no keys of ranges, although it responds.
+    /// True if the caller reads the ranges itself. The plan then has an empty response for each range.
     omits_reads: bool,
     pub(super) plan: VecDeque<Step>,
-    /// The last one is next.
+    /// A stack of the remaining planning work. The last task runs next.
     tasks: SmallVec<Task, 2>,
-    /// The keys that it may still be charged for.
+    /// The number of key visits that the transaction may still be charged for.
     pub(super) left: usize,
-    /// The bytes that its sorts by value may still be charged for.
+    /// The number of bytes that the transaction may still be charged for sorting by value.
     left_compared_bytes: usize,
-    /// The first reason for a refusal, unless the charge exceeds its limit later.
+    /// The first error found. Planning continues after it, and fails with `LargeTxn` instead if the charge then exceeds its limit.
     refusal: Option<StoreError>,
-    /// The keys that the operations so far put, with their sizes.
+    /// The keys put by the operations planned so far, each with the size of its key and value.
     puts: BTreeMap<Bytes, usize>,
-    /// The starts and ends of the ranges that they delete.
+    /// The key and the range end of each delete planned so far.
     deletes: Vec<(Bytes, Bytes)>,
-    /// The most bytes that they read.
+    /// An upper bound on the bytes read by the operations planned so far.
     read_bytes: usize,
-    /// The most bytes that they put. Later operations may read them.
+    /// An upper bound on the bytes put by the operations planned so far. Later reads in the transaction may return them.
     put_bytes: usize,
     growth: Growth,
 }
 
 #[derive(Debug)]
 enum Task {
-    /// Evaluates the compares from number `next` on. A paused one has its next key as its start.
+    /// Evaluates the compares from index `next` on. When a compare over a range pauses, its `key` is replaced by the next key to visit, and `has_keys` records whether the range had any key so far.
     Compare {
         request: TxnRequest,
         next: usize,
@@ -85,36 +83,36 @@ enum Task {
     Read(Box<Read>),
 }
 
-/// A range, or a delete that returns its keys.
+/// A read whose cost and response size are being determined: a range request, or a delete with `prev_kv`.
 #[derive(Debug)]
 struct Read {
     reading: Reading,
     delete: Option<DeleteRangeRequest>,
-    /// The limit of the request. That of `reading` also covers the keys that earlier operations delete.
+    /// The limit in the client's request. The limit in `reading` is higher, to make up for keys that earlier operations of the transaction delete.
     limit: i64,
-    /// The size of the response beyond which the transaction is refused.
+    /// The response size at which the read stops early, because the transaction will be rejected.
     max_bytes: usize,
-    /// The keys that it was charged for. They cover as many times [`VISIT_BYTES`] of the response.
+    /// The key visits charged for this read. Each of them also pays for [`VISIT_BYTES`] of the response.
     visits: usize,
     stage: Stage,
 }
 
 #[derive(Debug)]
 enum Stage {
-    /// Raises the limit by the overlap with each delete from this number on.
+    /// Raises the limit by the number of keys that each earlier delete may remove from the range. The field is the index of the next delete.
     Widen(usize),
-    /// Counts up to `most` keys that a past revision may have.
+    /// Counts the keys that the range may have had at a past revision, up to `most`. `next` is the first key not counted yet.
     CountPast { next: Bytes, most: usize },
-    /// Charges for the size of the response with the raised limit.
+    /// Reads the range with the raised limit, and charges the transaction for the size of that response.
     Charge,
-    /// Finds the size of the response with the limit of the request.
+    /// Measures the size of the response with the client's original limit.
     Measure,
 }
 
 impl Deciding {
-    /// Begins to decide a [checked](super::check_txn) transaction, as of the store's revision.
+    /// Begins to plan a [validated](super::check_txn) transaction at the store's current revision.
     pub(super) fn new(request: TxnRequest, responds: bool, store: &Store) -> Deciding {
-        // A transaction that only reads is not logged, so it delays no write.
+        // A transaction of plain reads is not logged and delays no write, so its sorts are not limited.
         let limits_sorts = store.format >= Format::SORTS_METERED && !has_only_ranges(&request);
         Deciding {
             revision: store.revision,
@@ -133,12 +131,12 @@ impl Deciding {
         }
     }
 
-    /// Begins to choose the branches of a transaction that is not logged. It is charged nothing.
+    /// Begins to plan a read-only transaction outside the log. It only chooses the branches and leaves the ranges to the caller, so its charge is not limited.
     pub(super) fn without_reads(request: TxnRequest, store: &Store) -> Deciding {
         Deciding { omits_reads: true, left: usize::MAX, ..Deciding::new(request, true, store) }
     }
 
-    /// Continues until the store's work reaches `until`. Returns true once the plan is complete.
+    /// Continues to plan until the work meter reaches `until`. Returns true once the plan is complete.
     pub(super) fn advance(&mut self, store: &Store, until: u64) -> Result<bool, StoreError> {
         while let Some(task) = self.tasks.pop() {
             match task {
@@ -154,15 +152,17 @@ impl Deciding {
                 },
                 Task::Read(read) => self.read(read, store, until)?,
             }
+
             if store.work() >= until && !self.tasks.is_empty() {
                 return Ok(false);
             }
         }
+
         self.refusal.take().map_or(Ok(()), Err)?;
         self.growth.check(store).map(|()| true)
     }
 
-    /// Charges for keys. Large values count as several keys, and single small ones as none.
+    /// Charges the transaction for `keys` key visits, and fails if that exceeds its limit. Callers charge a large value as several visits, and nothing for a single small key.
     fn charge(&mut self, keys: usize) -> Result<(), StoreError> {
         self.left = self.left.checked_sub(keys).ok_or(StoreError::LargeTxn)?;
         Ok(())
@@ -179,7 +179,7 @@ impl Deciding {
         }
     }
 
-    /// Continues with one compare. Chooses the branch after the last one, or the first that fails.
+    /// Evaluates the compare at index `next`, and schedules the following task. The branch is chosen after the last compare, or at the first one that fails.
     fn compare(
         &mut self,
         mut request: TxnRequest,
@@ -192,6 +192,7 @@ impl Deciding {
             Some(compare) => self.holds(compare, &mut has_keys, store, until)?,
             None => Some(true),
         };
+
         let task = match holds {
             None => Task::Compare { request, next, has_keys },
             Some(true) if next + 1 < request.compare.len() => {
@@ -206,7 +207,7 @@ impl Deciding {
         Ok(())
     }
 
-    /// Returns whether a compare holds for its key or for all keys of its range, or `None` at a pause.
+    /// Returns whether a compare holds for its key, or for every key in its range. Returns `None` if it paused, and then moves the compare's start to the next key.
     fn holds(
         &mut self,
         compare: &mut Compare,
@@ -220,6 +221,7 @@ impl Deciding {
             meter.charge(1);
             return Ok(Some(matches(compare, store.get_at(&compare.key, revision), store)));
         }
+
         let visits = 1 + expected_value(compare).len() / VISIT_BYTES;
         let keys = store.order().range_at(&compare.key, upper_bound(&compare.range_end), revision);
         let mut holds = Ok(true);
@@ -230,6 +232,8 @@ impl Deciding {
             }
             holds == Ok(true)
         });
+
+        // As in etcd, a compare over an empty range is evaluated against a missing key.
         match paused.map(copy_key) {
             Some(next) => compare.key = next,
             None if *has_keys => return holds.map(Some),
@@ -238,6 +242,7 @@ impl Deciding {
         Ok(None)
     }
 
+    /// Checks one operation of the chosen branch, and adds it to the plan or schedules the task that will.
     fn check(&mut self, operation: Request, store: &Store) -> Result<(), StoreError> {
         if let Request::RequestDeleteRange(delete) = &operation
             && delete.range_end.is_empty()
@@ -253,7 +258,7 @@ impl Deciding {
             }
             Request::RequestRange(range) => self.begin_read(range, None, store)?,
             Request::RequestPut(put) => self.check_put(put, store)?,
-            // A delete can pause, so only the keys that it returns are limited.
+            // Executing a delete can pause, so the number of deleted keys needs no limit. Only the keys that it returns are charged.
             Request::RequestDeleteRange(delete) if delete.prev_kv => {
                 self.begin_read(range_of(&delete), Some(delete), store)?;
             }
@@ -265,6 +270,7 @@ impl Deciding {
         Ok(())
     }
 
+    /// Checks that a put can succeed, charges it for the previous value if it reads that, and adds it to the plan.
     fn check_put(&mut self, put: PutRequest, store: &Store) -> Result<(), StoreError> {
         let is_read = put.prev_kv || put.ignore_value;
         let is_needed = is_read || put.ignore_lease;
@@ -272,18 +278,21 @@ impl Deciding {
         let present = is_needed.then(|| store.get(&put.key)).flatten();
         let read_bytes = present.filter(|_| is_read).map_or(0, Version::payload_bytes);
         self.charge(read_bytes / VISIT_BYTES)?;
+
         if put.lease != 0 && store.lease(put.lease).is_none() {
             self.refuse(StoreError::LeaseNotFound);
         }
         if (put.ignore_value || put.ignore_lease) && present.is_none() {
             self.refuse(StoreError::KeyNotFound);
         }
+
         let sent_bytes = put.key.len() + put.value.len();
         self.add_read_bytes(read_bytes);
         self.put_bytes += sent_bytes + read_bytes;
         if !put.ignore_value {
             self.growth.write(&put.key, Some(put.value.len()), store);
         }
+
         self.puts.insert(put.key.clone(), read_bytes.max(sent_bytes));
         self.plan.push_back(Step::Put(put));
         Ok(())
@@ -294,6 +303,7 @@ impl Deciding {
         self.plan.push_back(Step::Delete(delete));
     }
 
+    /// Schedules the task that charges and measures a range, or the keys that `delete` returns.
     fn begin_read(
         &mut self,
         range: RangeRequest,
@@ -308,9 +318,10 @@ impl Deciding {
         if is_range && limit > 0 {
             self.charge(self.deletes.len())?;
         }
+
         match store.read_as_of(range.clone(), self.revision) {
             Ok(mut reading) => {
-                // Without a limit, the order matters only to the response.
+                // Without a limit, sorting does not change the response's size. Skip it unless this read's results become the response.
                 reading.found.is_unsorted = limit <= 0 && !self.is_response(delete.is_some());
                 let stage = if is_range { Stage::Widen(0) } else { Stage::Charge };
                 let read = Read { reading, delete, limit, max_bytes, visits: 0, stage };
@@ -324,7 +335,7 @@ impl Deciding {
         }
     }
 
-    /// Takes the next step of a read.
+    /// Runs the current stage of a read. Pushes the read back onto the task stack until all stages are done.
     fn read(&mut self, mut read: Box<Read>, store: &Store, until: u64) -> Result<(), StoreError> {
         let Read { reading, delete, limit, max_bytes, visits, stage } = &mut *read;
         let is_response = self.is_response(delete.is_some());
@@ -340,7 +351,7 @@ impl Deciding {
                 *stage = Stage::Charge;
             }
             Stage::Widen(_) => {
-                // Each later event may have created or deleted a key of the range.
+                // Each later event may have deleted a key of the range, so the past range had at most the current keys plus one per event.
                 let later = store.events_after(reading.revision()).len();
                 let most = present_visits(reading, store) + later;
                 let most = most.min(self.left.saturating_add(1));
@@ -365,7 +376,7 @@ impl Deciding {
             }
             Stage::Charge => {
                 let is_complete = store.visit(reading, until, *max_bytes, is_response);
-                // The charge only grows, so a check at a pause has the result of the one at the end.
+                // The sort charge only grows, so checking it at every pause rejects the same transactions as checking it at the end. Members that pause at different points still agree.
                 let left_bytes = self.left_compared_bytes.checked_sub(reading.found.compared_bytes);
                 let left_bytes = left_bytes.ok_or(StoreError::LargeTxn)?;
                 if !is_complete {
@@ -393,12 +404,12 @@ impl Deciding {
         Ok(())
     }
 
-    /// Returns whether a read finds its response here already, because no write comes before it.
+    /// Returns whether the results that a read finds during planning can be used as its response. That is so if a client waits for them and no write of the transaction precedes the read.
     fn is_response(&self, is_delete: bool) -> bool {
         self.responds && !is_delete && self.puts.is_empty() && self.deletes.is_empty()
     }
 
-    /// Returns the size of the earlier puts that a read may find.
+    /// Returns the total size of the transaction's earlier puts that fall within `range`.
     fn put_bytes_in(&self, range: &RangeRequest, store: &Store) -> usize {
         let later = self.puts.range::<Bytes, _>((Bound::Included(&range.key), Bound::Unbounded));
         let found = later.take_while(|(key, _)| contains(&range.key, &range.range_end, key));
@@ -406,6 +417,7 @@ impl Deciding {
         found.map(|(_, bytes)| bytes).sum()
     }
 
+    /// Adds a fully checked read to the plan. A range is read again during execution unless its results can be reused.
     fn plan_read(&mut self, Read { mut reading, delete, .. }: Read) {
         let put_bytes = if delete.is_some() { 0 } else { self.put_bytes };
         self.add_read_bytes(reading.found.encoded_bytes + put_bytes);
@@ -421,27 +433,25 @@ impl Deciding {
     }
 }
 
-/// Returns whether all operations are ranges. Earlier releases log a nested transaction even if it only
-/// reads, so its limit is a part of the format.
+/// Returns whether all top-level operations are range reads. A nested transaction never counts, even if it only reads: earlier releases log such a transaction, so its limits are part of the log format.
 fn has_only_ranges(request: &TxnRequest) -> bool {
     let mut operations = request.success.iter().chain(&request.failure);
     operations.all(|operation| matches!(operation.request, Some(Request::RequestRange(_))))
 }
 
-/// Returns the charge for the keys of a range at the present revision. It depends neither on chunks
-/// nor on versions that wait to be freed.
+/// Returns the key visits to charge for a range at the current revision. The result must be the same on all members, so it depends neither on the layout of the index nor on versions that are not freed yet.
 fn present_visits(Reading { request, found, .. }: &Reading, store: &Store) -> usize {
     let all = store.count(&request.key, upper_bound(&request.range_end));
     let ends_early = request.count_only || needs_first(request) && !has_filters(request);
     all / COUNTED_KEYS + if ends_early { all.min(found.most) } else { all }
 }
 
-/// Returns whether earlier deletes can bring further keys within the limit of a range.
+/// Returns whether earlier deletes in the transaction can change which keys fall within the limit of `range`. If so, planning must read beyond the limit.
 pub(super) fn can_widen(range: &RangeRequest) -> bool {
     !range.range_end.is_empty() && range.limit > 0 && !range.count_only
 }
 
-/// Returns how many keys of a range a delete removes, at most.
+/// Returns an upper bound on the number of keys in `range` that a delete removes.
 pub(super) fn overlap(range: &RangeRequest, (start, end): &(Bytes, Bytes), store: &Store) -> usize {
     if end.is_empty() {
         return 1;
@@ -450,7 +460,7 @@ pub(super) fn overlap(range: &RangeRequest, (start, end): &(Bytes, Bytes), store
     store.count((&range.key).max(start), ends.into_iter().flatten().min())
 }
 
-/// Returns the read of the keys of a delete.
+/// Returns a range request for the keys that `delete` covers.
 pub(super) fn range_of(delete: &DeleteRangeRequest) -> RangeRequest {
     let DeleteRangeRequest { key, range_end, .. } = delete.clone();
     RangeRequest { key, range_end, ..RangeRequest::default() }

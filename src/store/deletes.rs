@@ -1,18 +1,17 @@
-//! Summarizes the deletes whose events are freed, so that a watch can prove that it has missed none (`resume`).
+//! Keeps a bounded summary of the deletes whose events have been freed.
+//!
+//! A watch may start below the compacted revision if it provably missed no event. A freed delete leaves no trace among the keys, so that check (`resume.rs`) needs this summary.
 //!
 //! ```text
 //!   deletes   a/1 at 7   a/2 at 9   a/5 at 8   b/x at 4
 //!   summary   [a/1 .. a/5] at 9                [b/x] at 4
 //! ```
 //!
-//! The summary is bounded. When it is full, the neighbours with the longest common prefix are merged, and keep the
-//! higher revision. So it may claim a delete that never happened, but it never omits one.
+//! When the summary is full, the adjacent ranges with the longest common prefix are merged, and the result keeps the higher revision. The summary may therefore report a delete that never happened, but it never misses one.
 //!
-//! It covers the deletes from its *floor* on. A snapshot without a summary raises the floor. No decision of apply reads
-//! the summary, so each member may have another.
+//! It covers the deletes at or after a revision called its *floor*. Loading a snapshot without a summary raises the floor. Applying a command never depends on the summary, so it may differ between members.
 //!
-//! The summary names deleted keys, and a name may be a secret. So a client's request for a compaction raises the floor
-//! above the deletes up to its revision, even if the request fails because the leader has compacted further.
+//! The summary contains the names of deleted keys, which may be secret. When a client requests a compaction, the floor is therefore raised above the deletes up to that revision, even if the request fails because the leader has already compacted further.
 
 use std::cmp::Reverse;
 
@@ -22,39 +21,36 @@ use super::sorting::common;
 use super::{Store, Version};
 use crate::types::{DeletePart, DeletedRange, Revision};
 
-/// The most ranges of a summary. A merge leaves two thirds of them.
+/// The maximum number of ranges in the summary of deletes. When it is reached, ranges are merged until two thirds remain.
 pub const SUMMARY_RANGES: usize = 3 << 10;
-/// The most bytes of their keys, as they are allocated. Only keys of over 130 bytes reach it.
+/// The maximum memory allocated for the keys in the summary. Only keys longer than 130 bytes reach this limit before the limit on ranges.
 const MAX_KEY_BYTES: usize = 800 << 10;
 
-/// A summary of deletes. See the [module](self).
+/// Key ranges that together cover all freed deletes from revision `floor` on. See the [module](self).
 #[derive(Debug)]
 pub(super) struct Deletes {
     max_ranges: usize,
     pub(super) floor: Revision,
     ranges: Vec<DeletedRange>,
-    /// The number of first ranges that are sorted and disjoint. The later ones were added since the last merge.
+    /// The length of the prefix of `ranges` that is sorted and disjoint. The remaining ranges were added since the last merge.
     sorted: usize,
     key_bytes: usize,
-    /// The shortest common prefix of two neighbours that the last merge has joined.
+    /// The length of the shortest common prefix among the pairs of ranges that the last merge joined. A new key that shares at least this much with the last range is joined to it directly.
     joined_bytes: usize,
 }
 
 impl Store {
-    /// Removes the names of the keys that were deleted up to a compacted `revision` from the summary, and keeps them out.
+    /// Removes the names of keys deleted at or before the compacted `revision` from the summary of deletes, and prevents them from being added later.
     pub(super) fn erase_names(&mut self, revision: Revision) {
-        // etcd's Go client resumes a quiet watch at the revision of its creation. That stays possible if no key was
-        // deleted at this revision.
+        // etcd's Go client resumes a watch that has had no events at the revision at which it was created. Keep `revision` itself covered if no key was deleted there, so that such a watch can still resume.
         let has_no_delete =
             revision == self.first_event() && !self.events_at(revision).any(Version::is_deleted);
         self.deletes.raise_floor(if has_no_delete { revision } else { revision.next() });
     }
 
-    /// Returns the first revision whose events a snapshot or a backup has.
+    /// Returns the first revision whose events are included in a snapshot or a backup.
     ///
-    /// The store keeps the events of the compacted revision, because a watch may start there. If a client has requested
-    /// that compaction, and all those events are deletes, a snapshot omits them to be rid of their names. It cannot omit
-    /// only some events of a revision: its reader would take the rest for all.
+    /// The store keeps the events of the compacted revision, because a watch may start there. If a client requested that compaction and all of those events are deletes, a snapshot omits them, so that it does not contain the deleted names. It cannot omit only some events of a revision, because the loading member would treat the rest as complete.
     pub(super) fn first_saved_event(&self) -> Revision {
         let first = self.first_event();
         let is_erased = self.deletes.floor > first
@@ -75,13 +71,12 @@ impl Deletes {
         Deletes { max_ranges, floor, ranges, sorted: 0, key_bytes: 0, joined_bytes }
     }
 
-    /// Forgets all deletes, and covers only those from `floor` on.
+    /// Drops all ranges. The summary then covers only the deletes from `floor` on.
     pub(super) fn restart(&mut self, floor: Revision) {
         *self = Deletes::new(self.max_ranges, floor);
     }
 
-    /// Forgets the deletes before `floor`. A range of several keys may begin or end with the name of such a delete, so the
-    /// floor also rises above all those ranges.
+    /// Drops the deletes before `floor`. The first or last key of a merged range may be the name of such a delete, so all merged ranges are dropped too, and the floor rises above their revisions.
     fn raise_floor(&mut self, floor: Revision) {
         if floor <= self.floor {
             return;
@@ -97,12 +92,13 @@ impl Deletes {
         self.merge();
     }
 
+    /// Records that `key` was deleted at `revision`.
     pub(super) fn add(&mut self, key: &[u8], revision: Revision) {
         if revision < self.floor {
             return;
         }
 
-        // The next merge would join these two anyway. So the keys of a large delete mostly cost a comparison and a copy.
+        // Extend the last range directly if the next merge would join the key to it anyway. Most keys of a large delete then cost only a comparison and a copy.
         if let Some(open) = self.ranges[self.sorted..].last_mut()
             && last_key(open) <= key
             && common(&open.first, key).len() >= self.joined_bytes
@@ -127,7 +123,7 @@ impl Deletes {
         }
     }
 
-    /// Returns whether a key of a range, as in a `RangeRequest`, may have been deleted at `start` or later.
+    /// Returns whether any key in a range may have been deleted at revision `start` or later. `key` and `range_end` have the same meaning as in a `RangeRequest`.
     pub(super) fn may_have(
         &self,
         key: &[u8],
@@ -139,6 +135,7 @@ impl Deletes {
             [] => *range.first <= *key,
             _ => upper_bound(range_end).is_none_or(|end| *range.first < *end),
         };
+
         let (sorted, later) = self.ranges.split_at(self.sorted);
         let sorted = &sorted[sorted.partition_point(|range| last_key(range) < key)..];
         let sorted = &sorted[..sorted.partition_point(|range| begins_before_end(&range))];
@@ -151,17 +148,17 @@ impl Deletes {
             || later.any(|range| last_key(range) >= key)
     }
 
-    /// Returns the part of a snapshot that has this compacted revision.
+    /// Returns a copy of the summary for a snapshot whose compacted revision is `compacted`.
     pub(super) fn part(&self, compacted: Revision) -> DeletePart {
         DeletePart { compacted: compacted.0, floor: self.floor.0, ranges: self.ranges.clone() }
     }
 
-    /// Returns a generous estimate of the size of that part.
+    /// Returns an upper estimate of the summary's size in a snapshot.
     pub(super) fn snapshot_bytes(&self) -> usize {
         self.key_bytes + self.ranges.len() * size_of::<[u64; 2]>()
     }
 
-    /// Takes the summary of a snapshot.
+    /// Replaces the summary with the one from a snapshot.
     pub(super) fn load(&mut self, part: DeletePart) {
         self.restart(Revision(part.floor));
         self.ranges = part.ranges;
@@ -169,7 +166,7 @@ impl Deletes {
         self.merge();
     }
 
-    /// Sorts the ranges, and joins neighbours until a third of the room is free.
+    /// Sorts the ranges, and joins adjacent ones until a third of the capacity is free, both in ranges and in key bytes.
     fn merge(&mut self) {
         self.ranges.sort_by(|one, other| one.first.cmp(&other.first));
         self.ranges.dedup_by(|next, range| *next.first <= *last_key(range) && join(range, next));
@@ -183,14 +180,17 @@ impl Deletes {
         self.sorted = self.ranges.len();
     }
 
-    /// Closes the `count` gaps whose two sides have the longest common prefixes.
+    /// Joins the `count` pairs of adjacent ranges that have the longest common prefixes.
     fn join_nearest(&mut self, count: usize) {
+        debug_assert!(count < self.ranges.len().max(1), "n ranges have only n - 1 gaps");
+
         let Some(last) = count.checked_sub(1) else { return };
         let pairs = self.ranges.array_windows().enumerate();
         let gaps = pairs
             .map(|(at, [range, next])| (Reverse(common(last_key(range), &next.first).len()), at));
         let gaps = Vec::from_iter(gaps);
 
+        // Gaps are ordered by descending prefix length, so this is the last gap to close.
         let widest = *gaps.clone().select_nth_unstable(last).1;
         let mut gaps = gaps.into_iter();
         self.ranges.dedup_by(|next, range| {
@@ -208,8 +208,9 @@ fn key_bytes(range: &DeletedRange) -> usize {
     range.first.capacity() + range.last.capacity()
 }
 
-/// Widens a range by one that does not begin before it, and takes its keys. Returns true.
+/// Extends `range` to cover `next`, which must not begin before it, and may move a key out of `next`. Always returns true, for use in `dedup_by`.
 fn join(range: &mut DeletedRange, next: &mut DeletedRange) -> bool {
+    debug_assert!(range.first <= next.first, "ranges are joined in ascending order");
     range.revision = range.revision.max(next.revision);
     if last_key(next) > last_key(range) {
         let key = if next.last.is_empty() { &mut next.first } else { &mut next.last };

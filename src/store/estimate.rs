@@ -1,13 +1,10 @@
-//! Estimates what a transaction will cost, so that it can be admitted before it is logged.
+//! Estimates the cost of a transaction, so that admission control can limit it before it is proposed.
 //!
-//! Earlier writes may change the result of the compares, so both branches count.
+//! Writes ahead of it in the log may change the result of its compares, so both branches are counted.
 //!
-//! Apply limits each transaction by a charge that replicated state determines (`decide`). The charge of
-//! a released format cannot change, so the work that it misses is limited here ([`Store::check_work`]).
+//! Apply also limits each transaction, by a charge that depends only on replicated state (`decide.rs`). The formula for that charge cannot change within a released format, so work that it overlooks is limited here instead ([`Store::check_work`]).
 //!
-//! A put with `ignore_value` copies a value that the log does not have. So it counts as the largest
-//! value until it is applied. A member therefore has only about 30 such puts in flight, and fewer near
-//! its memory limit. Further ones wait for memory, as other puts do.
+//! A put with `ignore_value` copies a value that is not in the log, and whose size is unknown until the put is applied. It is therefore counted as the largest possible value. As a result, a member has only about 30 such puts in flight, and fewer near its memory limit. Additional ones wait for memory, as other puts do.
 
 use bytes::Bytes;
 
@@ -23,42 +20,41 @@ use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{RangeRequest, RequestOp, TxnRequest};
 use crate::types::{Format, MAX_TXN_BYTES};
 
-/// The most bytes that a transaction may read.
+/// The maximum number of bytes that a transaction may read.
 const MAX_READ_BYTES: usize = MAX_TXN_VISITS * VISIT_BYTES;
-/// The most deleted keys in the ranges that a transaction reads at past revisions, without the range
-/// that has the most. Passing those once takes less than their delete took.
+/// The maximum number of tombstones that a transaction may skip in reads at past revisions. The range with the most tombstones is not counted, because skipping them once is cheaper than their delete was.
 const MAX_PASSED_KEYS: usize = 4 * MAX_TXN_VISITS;
 
-/// The cost of a transaction on the present data.
+/// The estimated cost of a transaction on the current data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Estimate {
-    /// The keys that it visits. Large values count as several keys.
+    /// The number of keys that the transaction visits. A large value counts as several keys.
     pub keys: usize,
-    /// The size of its response.
+    /// The size of the response.
     pub bytes: usize,
-    /// It visits ranges, so that new keys raise its cost.
+    /// True if the transaction visits ranges, so its cost grows if keys are added before it is applied.
     pub has_ranges: bool,
 }
 
 impl Estimate {
-    /// The cost of the largest transaction.
+    /// The highest cost that a transaction is allowed to have.
     pub const MOST: Estimate =
         Estimate { keys: MAX_TXN_VISITS, bytes: MAX_READ_BYTES, has_ranges: true };
 }
 
 struct Estimating<'a> {
     store: &'a Store,
+    /// The reading of the work meter at which the estimate is abandoned.
     until: u64,
     sum: Estimate,
-    /// The size of the puts so far. Later operations may read them.
+    /// The total size of the transaction's puts so far. Its later reads may return them.
     put_bytes: usize,
-    /// The starts and ends of the deletes so far.
+    /// The key and the range end of each of the transaction's deletes so far.
     deletes: Vec<(Bytes, Bytes)>,
 }
 
 impl Store {
-    /// Estimates the cost of a transaction. Returns `None` if it is near the limit of a transaction, or
-    /// if the estimate itself takes more than `max_work`.
+    /// Estimates the cost of a transaction. Returns `None` if the cost is near or above the limit for one transaction, or if estimating takes more than `max_work`.
     #[must_use]
     pub fn estimate(&self, request: &TxnRequest, max_work: usize) -> Option<Estimate> {
         let began = self.work();
@@ -67,13 +63,13 @@ impl Store {
         let deletes = Vec::new();
         let mut estimating = Estimating { store: self, until, sum, put_bytes: 0, deletes };
         estimating.add_txn(request)?;
+
         let Estimate { keys, bytes, has_ranges } = estimating.sum;
         let keys = keys + ((self.work() - began) as usize).max(bytes / VISIT_BYTES);
         (keys <= MAX_TXN_VISITS).then_some(Estimate { keys, bytes, has_ranges })
     }
 
-    /// Checks the work that apply does not charge a transaction for: the deleted keys among those of a past
-    /// revision, and sorts by value in earlier formats. It takes up to [`MAX_TXN_VISITS`] units.
+    /// Limits the work that apply does not charge a transaction for: skipping tombstones in reads at past revisions, and sorting by value in older formats. The check itself takes up to [`MAX_TXN_VISITS`] work units.
     ///
     /// # Errors
     /// When the transaction would delay the writes of all members for too long.
@@ -82,6 +78,7 @@ impl Store {
         let mut passed = 0;
         let mut most_passed = 0;
         let mut compared_bytes = 0;
+
         for range in ranges(request) {
             if range.revision > 0 {
                 let start = &range.key;
@@ -91,6 +88,7 @@ impl Store {
                 passed = passed + deleted;
                 most_passed = most_passed.max(deleted);
             }
+
             if range.sort_target() == SortTarget::Value
                 && self.format < Format::SORTS_METERED
                 && let Ok(mut reading) = self.read(self.readable(range))
@@ -99,6 +97,7 @@ impl Store {
                 self.visit(&mut reading, until, usize::MAX, false);
                 compared_bytes += reading.found.compared_bytes;
             }
+
             if passed - most_passed > MAX_PASSED_KEYS
                 || compared_bytes > MAX_COMPARED_BYTES
                 || self.work() >= until
@@ -109,7 +108,7 @@ impl Store {
         Ok(())
     }
 
-    /// Replaces a future revision by the present one. It may exist when the range is applied.
+    /// Returns `range` with a future revision replaced by the current one. The requested revision may exist by the time the transaction is applied, so the read must still be estimated.
     fn readable(&self, range: &RangeRequest) -> RangeRequest {
         RangeRequest {
             revision: range.revision.min(self.revision.0.cast_signed()),
@@ -117,8 +116,7 @@ impl Store {
         }
     }
 
-    /// Returns the number of keys that a transaction would delete now if it is a single delete
-    /// without compares, and 0 otherwise.
+    /// Returns the number of keys that a transaction would delete now, if it consists of a single delete without compares. Returns 0 for any other transaction.
     #[must_use]
     pub fn deleted_keys(&self, request: &TxnRequest) -> usize {
         let ([], [RequestOp { request: Some(Request::RequestDeleteRange(delete)) }]) =
@@ -134,6 +132,7 @@ impl Store {
 }
 
 impl Estimating<'_> {
+    /// Adds the cost of the compares and of both branches. Returns `None` if the estimate is abandoned.
     fn add_txn(&mut self, request: &TxnRequest) -> Option<()> {
         for compare in &request.compare {
             if compare.range_end.is_empty() {
@@ -145,6 +144,7 @@ impl Estimating<'_> {
             self.sum.keys += keys * (1 + expected_value(compare).len() / VISIT_BYTES);
             self.has_time()?;
         }
+
         for operation in request.success.iter().chain(&request.failure) {
             match &operation.request {
                 Some(Request::RequestRange(range)) => {
@@ -174,38 +174,41 @@ impl Estimating<'_> {
 
     fn add_read(&mut self, range: &RangeRequest) -> Option<()> {
         if range.range_end.is_empty() && range.revision <= 0 {
-            // Each update of Kubernetes has such a read, so it allocates nothing.
+            // Every Kubernetes update contains such a single-key read, so this path avoids allocating.
             self.store.work.charge(1);
             let found = self.store.get(&range.key).filter(|_| !range.count_only);
             self.sum.bytes += found.map_or(0, |version| max_encoded_bytes(version, range));
             return Some(());
         }
 
-        // A read of a revision that is not kept fails later.
+        // A read at a compacted revision fails when it is applied, so it costs nothing.
         let Ok(mut reading) = self.store.read(self.store.readable(range)) else { return Some(()) };
         let is_range = !range.range_end.is_empty();
         self.sum.has_ranges |= is_range;
         if is_range && range.revision > 0 {
-            // Apply counts the keys that the revision may have, whatever the limit.
+            // At a past revision, apply counts all keys that the range may have had, regardless of the limit.
             let end = upper_bound(&range.range_end);
             self.sum.keys += self.store.order().count_all(&range.key, end, &self.store.work);
         }
+
         for delete in self.deletes.iter().take_while(|_| can_widen(range)) {
             self.sum.keys += overlap(range, delete, self.store);
             self.store.work.charge(1);
             self.has_time()?;
         }
+
         let is_complete = self.store.visit(&mut reading, self.until, MAX_READ_BYTES, true);
         self.sum.bytes += reading.found.encoded_bytes;
         is_complete.then_some(())
     }
 
+    /// Returns `None` once the estimate has exceeded its work limit.
     fn has_time(&self) -> Option<()> {
         (self.store.work() <= self.until).then_some(())
     }
 }
 
-/// Returns the reads of more than one key in both branches of a transaction and of those in it.
+/// Returns all multi-key reads in both branches of a transaction, including nested transactions.
 fn ranges(request: &TxnRequest) -> Vec<&RangeRequest> {
     let operations = request.success.iter().chain(&request.failure);
     let ranges = operations.flat_map(|operation| match &operation.request {
@@ -216,14 +219,13 @@ fn ranges(request: &TxnRequest) -> Vec<&RangeRequest> {
     ranges.collect()
 }
 
-/// Returns the most bytes that a transaction copies from present values to new versions. The log does not
-/// have these bytes, and the values may grow before it is applied, so no data is consulted.
+/// Returns an upper bound on the bytes that a transaction's puts with `ignore_value` copy from existing values. The bound does not look at the stored values, because they may grow before the transaction is applied.
 #[must_use]
 pub fn max_copied_bytes(request: &TxnRequest) -> usize {
     (kept_values(request) * MAX_TXN_BYTES).min(MAX_READ_BYTES)
 }
 
-/// Returns the most puts with `ignore_value` that a transaction executes.
+/// Returns the maximum number of puts with `ignore_value` that a transaction can execute, over all choices of branches.
 fn kept_values(request: &TxnRequest) -> usize {
     let of_branch = [&request.success, &request.failure].map(|operations| {
         let counts = operations.iter().map(|operation| match &operation.request {

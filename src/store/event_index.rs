@@ -1,11 +1,8 @@
-//! Finds the events of a range of keys in a block of events.
+//! Indexes each block of the event queue by key, so that a range watcher can skip the events of other keys.
 //!
-//! After a failover, thousands of watchers resume from old revisions, and a burst of writes wakes as many.
-//! Most of the events that each must pass concern other keys. So the events that several readers have
-//! scanned are sorted, and every further reader finds its own by binary search.
+//! After a failover, thousands of watchers resume from old revisions, and a burst of writes wakes as many. Most events are irrelevant to any one of them. Once readers have scanned a block several times, its events are therefore sorted by key, and later readers find theirs by binary search.
 //!
-//! The newest block grows, so its index covers only its first events. Readers scan the rest, until their scans
-//! have cost as much as adding that rest to the index. Writes never touch an index.
+//! The newest block is still growing, so its index covers only its first events. Readers scan the rest, until those scans have cost as much as indexing it. Only readers build an index, so it costs writes nothing.
 
 use std::cell::RefCell;
 use std::ops::Range;
@@ -15,33 +12,32 @@ use super::queue::{BLOCK, Part};
 use super::range::upper_bound;
 use super::{Filter, Version};
 
-/// Sorting events takes about as long as this many scans of them.
+/// Sorting events takes about as long as scanning them this many times, so they are indexed only after that many scans.
 const SCANS: usize = 4;
-/// A reader scans up to this many events of a block, even if that is sorted.
+/// A reader that needs at most this many events of a block scans them, even if the block is indexed.
 const FEW_EVENTS: usize = 64;
-/// Checking this many slots of an index takes about as long as visiting an event.
+/// Checking this many index entries takes about as long as visiting one event, which is one work unit.
 const CHECKED_SLOTS: usize = 64;
 
 const _: () = assert!(BLOCK <= 1 << u16::BITS);
 
-/// The index of a block of events. Readers build it.
+/// An index by key over one block of the event queue. Readers build it lazily.
 #[derive(Debug, Default)]
 pub(super) struct EventIndex(RefCell<Sorted>);
 
 #[derive(Debug, Default)]
 struct Sorted {
-    /// The slots of the events that it covers.
+    /// The slots (positions in the block) of the events that are indexed.
     slots: Range<usize>,
-    /// Those of the puts and those of the deletes, each in the order of their keys.
+    /// The slots of the puts, and the slots of the deletes. Each list is sorted by the events' keys.
     by_key: [Vec<u16>; 2],
-    /// The number of later events that readers have scanned.
+    /// The number of visits that readers have made to events that are not indexed yet.
     scanned: usize,
 }
 
 type EventPart<'a> = Part<'a, Version, EventIndex>;
 
-/// Returns the positions of all events of a part that a filter may want, in ascending order. The last
-/// position of the part is always there, so that the reader can pause.
+/// Returns the queue positions of the events in `part` that may match `filter`, in ascending order. The last position of `part` is always included, so that the reader can pause in every block.
 pub(super) fn candidates<'a>(
     part: EventPart<'a>,
     filter: &Filter,
@@ -51,6 +47,7 @@ pub(super) fn candidates<'a>(
     let mut found = Vec::new();
     let mut scanned = start..end;
     let mut counted_from = end;
+
     if scanned.len() > FEW_EVENTS {
         let mut sorted = index.borrow_mut();
         sorted.update(&part, meter);
@@ -63,6 +60,7 @@ pub(super) fn candidates<'a>(
         }
     }
 
+    // Count the visits to unindexed events, which determine when indexing them pays off.
     let count = move |slot: &usize| {
         if *slot >= counted_from {
             index.borrow_mut().scanned += 1;
@@ -77,7 +75,7 @@ fn event<'a>(part: &EventPart<'a>, slot: u16) -> &'a Version {
 }
 
 impl Sorted {
-    /// Removes the events that were trimmed, and adds the new ones once readers have scanned them often enough.
+    /// Removes freed events from the index, and adds new events once readers have scanned them often enough to justify the sort.
     fn update(&mut self, part: &EventPart<'_>, meter: &Meter) {
         if self.slots.start < part.first_slot {
             meter.charge(self.slots.len() / CHECKED_SLOTS);
@@ -101,7 +99,7 @@ impl Sorted {
         }));
         events.sort_unstable_by_key(|(_, key, _)| *key);
 
-        // Each new event goes behind the last one of its kind. So the first sort of a block needs no search.
+        // The new events are in key order, so each search starts after the previous insertion. The first sort of a block therefore only appends.
         let mut next = [0; 2];
         for (kind, key, slot) in events {
             let slots = &mut self.by_key[kind];
@@ -112,7 +110,7 @@ impl Sorted {
         }
     }
 
-    /// Returns the `wanted` slots that have an event of the filter, or `None` if a scan is cheaper.
+    /// Returns the slots in `wanted` whose events match `filter`, in ascending order. Returns `None` if scanning is cheaper.
     fn search(
         &self,
         part: &EventPart<'_>,
@@ -120,9 +118,11 @@ impl Sorted {
         filter: &Filter,
         meter: &Meter,
     ) -> Option<Vec<u16>> {
+        debug_assert!(wanted.is_empty() || wanted.end <= self.slots.end, "the slots must be indexed");
         if wanted.is_empty() {
             return None;
         }
+
         let key = |slot: &u16| event(part, *slot).key();
         let end = upper_bound(&filter.range_end);
         let [puts, deletes] = &self.by_key;
@@ -131,15 +131,17 @@ impl Sorted {
                 let all = if is_omitted { &[] } else { &all[..] };
                 let later = &all[all.partition_point(|at| *key(at) < *filter.key)..];
                 let is_inside = |at: &u16| end.is_none_or(|end| key(at) < end);
-                // Most blocks have no event of the range.
+                // Most blocks have no event in the range, so test the first candidate before a second binary search.
                 let is_empty = !later.first().is_some_and(is_inside);
                 &later[..if is_empty { 0 } else { later.partition_point(is_inside) }]
             },
         );
+
         meter.charge(BLOCK.ilog2() as usize);
         if found[0].len() + found[1].len() > wanted.len().min(BLOCK / 4) {
             return None;
         }
+
         let mut found = found.concat();
         found.retain(|at| wanted.contains(&usize::from(*at)));
         found.sort_unstable();
@@ -170,7 +172,7 @@ mod tests {
         store
     }
 
-    /// Adds puts, and deletes that share revisions.
+    /// Writes puts, and range deletes that produce several events at one revision.
     fn write(store: &mut Store, numbers: Range<usize>) {
         for number in numbers {
             let first = (number * 7919 % usize::from(KEYS)) as u16;
@@ -189,7 +191,7 @@ mod tests {
         Filter { key, range_end, ..Filter::default() }
     }
 
-    /// Reads in turns of `visits`, and checks that the result has all events of the filter.
+    /// Reads events in time slices of `visits` each, and checks that all events matching the filter are returned.
     fn check_read(store: &Store, filter: &Filter, start: Revision, last: Revision, visits: usize) {
         let mut cursor = Cursor::at(start);
         let all = store.events_from(cursor).take_while(|event| event.revision() <= last);
@@ -257,7 +259,7 @@ mod tests {
             let mut store = upgraded();
             write(&mut store, 0..2 * BLOCK);
             for (round, (first, len, kind, skipped, visits)) in readers.into_iter().enumerate() {
-                // The first block shrinks, and the last one grows.
+                // In each round, the last block of the event queue grows, and trimming shrinks the first one.
                 write(&mut store, 2 * BLOCK + 60 * round..2 * BLOCK + 60 * (round + 1));
                 let compacted = 10 + 20 * round as u64;
                 store.replay(Command::Compact(Revision(compacted)));

@@ -1,6 +1,6 @@
-//! Reads the changes of a range of keys in the order of their revisions, for watches.
+//! Reads the puts and deletes in a range of keys in revision order, for watches.
 //!
-//! A reader is a [`Cursor`], which copies nothing and stays valid when a snapshot replaces the store.
+//! A watcher's position is a [`Cursor`]. It holds no events and no pointers into the store, so it stays valid when a snapshot replaces the store.
 
 use smallvec::SmallVec;
 
@@ -9,22 +9,22 @@ use super::range::{contains, upper_bound};
 use super::{PREFETCH_KEYS, Store, StoreError, Version};
 use crate::types::Revision;
 
-/// The most bytes of an encoded version beside its key and value.
+/// The maximum size of an encoded version, excluding its key and value.
 const NUMBERS_BYTES: usize = 64;
 
-/// The position of the next event.
+/// The position of the next event that a watcher reads.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Cursor {
-    /// Its revision. The events of earlier ones were read.
+    /// The revision of the next event. All events of earlier revisions have been read.
     pub revision: Revision,
-    /// The number of the events of that revision that were passed.
+    /// The number of events of that revision that have already been read or skipped.
     pub offset: usize,
 }
 
-/// The events that a watcher wants.
+/// Selects the events that a watcher receives.
 #[derive(Clone, Debug, Default)]
 pub struct Filter {
-    /// The first key.
+    /// The first key of the watched range.
     pub key: Box<[u8]>,
     /// The end of the range, as in a `RangeRequest`.
     pub range_end: Box<[u8]>,
@@ -32,39 +32,39 @@ pub struct Filter {
     pub omits_puts: bool,
     /// Omits deletes.
     pub omits_deletes: bool,
-    /// Events after this revision come with the version that they replaced.
+    /// If set, events after this revision include the previous version of their key (etcd's `prev_kv`).
     pub previous_after: Option<Revision>,
 }
 
 /// A put or a delete.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
-    /// The version that it wrote.
+    /// The version that the event wrote. For a delete, it is a tombstone.
     pub version: Version,
-    /// The value that it replaced, if the filter asks for it.
+    /// The previous version of the key, if it existed and the filter requests it.
     pub previous: Option<Version>,
 }
 
-/// Events in the order of their revisions. A watcher that keeps up usually gets one.
+/// Events in revision order. A watcher that keeps up usually reads a single event, which is stored inline.
 pub type Events = SmallVec<Event, 1>;
 
-/// The work that is left for a turn. A read makes progress even without any.
+/// The work that is left in the current time slice. A read makes some progress even with an empty budget.
 #[derive(Clone, Copy, Debug)]
 pub struct Allowance {
-    /// The number of events and keys to visit.
+    /// The number of events and keys that may still be visited.
     pub visits: usize,
-    /// The size of the events to return.
+    /// The total size of the events that may still be returned.
     pub bytes: usize,
 }
 
-/// The history that watchers have yet to read. It outlives a compaction.
+/// The part of the history that watchers have not read yet. The store keeps it even after it is compacted.
 #[derive(Clone, Copy, Debug)]
 pub struct Watched {
-    /// The events from this revision on are kept in any case.
+    /// Events from this revision on are always kept.
     pub needed: Revision,
-    /// Those from this one on are kept while the compacted history is below `max_bytes`.
+    /// Events from this revision on are kept only while the compacted history takes less than `max_bytes`.
     pub wanted: Revision,
-    /// The limit of the compacted history.
+    /// The memory limit for compacted history that is kept for slow watchers.
     pub max_bytes: usize,
 }
 
@@ -75,7 +75,7 @@ impl Cursor {
         Cursor { revision, offset: 0 }
     }
 
-    /// Moves to the next event, which has this revision.
+    /// Moves the cursor to the first event of `revision`, unless it is already in or past that revision.
     pub fn reach(&mut self, revision: Revision) {
         if revision > self.revision {
             *self = Cursor::at(revision);
@@ -84,24 +84,24 @@ impl Cursor {
 }
 
 impl Filter {
-    /// Returns whether the watcher wants the event that wrote this version.
+    /// Returns whether the event that wrote `version` passes the filter.
     #[must_use]
     pub fn matches(&self, version: &Version) -> bool {
         let is_omitted = if version.is_deleted() { self.omits_deletes } else { self.omits_puts };
         !is_omitted && contains(&self.key, &self.range_end, version.key())
     }
 
-    /// Returns whether that event comes with the version that it replaced.
+    /// Returns whether the event that wrote `version` must include the previous version of its key.
     #[must_use]
     pub fn wants_previous(&self, version: &Version) -> bool {
-        // In an imported history, one revision may delete a key and create it again.
+        // A create (`writes == 1`) has no previous version. A lookup could wrongly find one, because an imported history may delete and recreate a key in the same revision.
         self.previous_after.is_some_and(|after| version.revision() > after)
             && version.item().writes != 1
     }
 }
 
 impl Event {
-    /// Returns the most bytes of its encoding.
+    /// Returns an upper bound on the encoded size of the event.
     #[must_use]
     pub fn max_bytes(&self) -> usize {
         let size = |version: &Version| version.payload_bytes() + NUMBERS_BYTES;
@@ -110,13 +110,13 @@ impl Event {
 }
 
 impl Allowance {
-    /// Returns whether the turn is over.
+    /// Returns whether the budget is used up, so that the caller should yield.
     #[must_use]
     pub fn is_spent(self) -> bool {
         self.visits == 0 || self.bytes == 0
     }
 
-    /// Counts work.
+    /// Subtracts completed work from the budget.
     pub fn spend(&mut self, visits: usize, bytes: usize) {
         self.visits = self.visits.saturating_sub(visits);
         self.bytes = self.bytes.saturating_sub(bytes);
@@ -124,7 +124,7 @@ impl Allowance {
 }
 
 impl Store {
-    /// Notes the history that watchers have yet to read, if there are any.
+    /// Sets the history that must be kept for watchers, or `None` if there are no watchers.
     pub fn set_watched(&mut self, watched: Option<Watched>) {
         self.retention.watched = watched;
     }
@@ -135,7 +135,7 @@ impl Store {
         self.retention.watched.is_some()
     }
 
-    /// Returns whether a key in the range of `filter` has a value.
+    /// Returns whether any key currently exists in the range of `filter`.
     #[must_use]
     pub fn has_key_in(&self, filter: &Filter) -> bool {
         if filter.range_end.is_empty() {
@@ -144,29 +144,28 @@ impl Store {
         self.count(&filter.key, upper_bound(&filter.range_end)) > 0
     }
 
-    /// Returns the first revision from which on no event has been freed.
+    /// Returns the first revision from which all events are still in memory. It may be below the compacted revision.
     #[must_use]
     pub fn first_kept_event(&self) -> Revision {
         self.retention.last_trimmed.next()
     }
 
-    /// Returns the kept events from a cursor on, with those of a paused command.
+    /// Returns the events in memory from `cursor` on, including those of a paused command.
     pub fn events_from(&self, cursor: Cursor) -> impl ExactSizeIterator<Item = &Version> {
         let later = self.events_after(cursor.revision.prev()).len();
         self.events.iter_from(self.events.len() - later.saturating_sub(cursor.offset))
     }
 
-    /// Returns the first kept version of a key from `revision` on.
+    /// Returns the oldest version of `key` that is still in memory and has at least `revision`.
     #[must_use]
     pub fn version_from(&self, key: &[u8], revision: Revision) -> Option<&Version> {
         self.versions_from(self.newest.get(key)?, revision).next()
     }
 
-    /// Reads the next events up to revision `last`, and moves the cursor behind them. They are whole
-    /// revisions, or a part of one that exceeds the allowance.
+    /// Reads the next matching events up to revision `last`, and moves the cursor past them. The result consists of whole revisions, unless a single revision exceeds the budget and is returned in parts.
     ///
     /// # Errors
-    /// When an event or a replaced value that the filter may want was freed.
+    /// When an event or a previous value that the filter may need has already been freed.
     pub fn read_events(
         &self,
         filter: &Filter,
@@ -180,6 +179,7 @@ impl Store {
         {
             return Err(StoreError::Compacted);
         }
+
         let mut found = Events::new();
         let is_complete = match filter.range_end.is_empty() {
             true => self.read_key(filter, cursor, last, allowance, &mut found),
@@ -191,6 +191,7 @@ impl Store {
         Ok(found)
     }
 
+    /// Reads the events of a single key from its list of versions. Returns true if it has reached revision `last`.
     fn read_key(
         &self,
         filter: &Filter,
@@ -203,6 +204,7 @@ impl Store {
         let mut versions = self.versions_from(newest, cursor.revision).peekable();
         while let Some(version) = versions.next_if(|version| version.revision() <= last) {
             found.extend(self.event(version, filter, allowance));
+            // Stop only between revisions: the cursor cannot point into the versions of one key.
             if versions.peek().is_some_and(|next| next.revision() == version.revision()) {
                 continue;
             }
@@ -214,6 +216,7 @@ impl Store {
         true
     }
 
+    /// Reads the events of a key range from the event queue. Returns true if it has reached revision `last`.
     fn read_range(
         &self,
         filter: &Filter,
@@ -224,7 +227,7 @@ impl Store {
     ) -> bool {
         let first = self.events.len() - self.events_from(*cursor).len();
         let end = self.events.len() - self.events_after(last).len();
-        // Such is the read for lent streams. Any other filter may want few of the next events.
+        // Watch streams that are offloaded to workers read all keys with their previous values, so prefetching those values pays off. Any other filter may match only a few of the next events.
         let wants_all_previous =
             filter.previous_after.is_some() && *filter.key == [0] && *filter.range_end == [0];
 
@@ -237,11 +240,12 @@ impl Store {
             if wants_all_previous && (at - first).is_multiple_of(PREFETCH_KEYS) {
                 self.prefetch_replaced(self.events.iter_from(at).take(end - at));
             }
+
             let version = &self.events[at];
             let revision = self.events[at].revision();
             if allowance.is_spent() && at > first {
                 if revision > cursor.revision {
-                    // The next read begins this revision again.
+                    // Do not return a part of this revision. The next read starts it again from its first event.
                     found.retain(|event| event.version.revision() < revision);
                     *cursor = Cursor::at(revision);
                 } else {
@@ -254,6 +258,7 @@ impl Store {
         true
     }
 
+    /// Charges the budget for one event, and returns the event if it passes the filter.
     fn event(
         &self,
         version: &Version,

@@ -1,7 +1,6 @@
-//! Collects the versions of a range response, in the order of its request.
+//! Collects the results of a range request, and applies the request's filters, sort order and limit.
 //!
-//! Each version is put in its place when it is found, because sorting millions at the end could not
-//! pause.
+//! Each version is inserted at its sorted position as soon as it is found. One sort of millions of versions at the end could not be paused, and would block the executor.
 
 use std::cmp::Ordering;
 use std::collections::VecDeque;
@@ -12,38 +11,37 @@ use crate::proto::etcdserverpb::RangeRequest;
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::types::Revision;
 
-/// The most bytes of an encoded key or header beside the key and its value: tags, lengths, revisions.
+/// The maximum size of an encoded key-value pair or response header, excluding key and value: the tags, lengths and revisions.
 pub(super) const MAX_NUMBERS_BYTES: usize = 64;
-/// The most versions of a block. An insert moves a quarter of them on average.
+/// The maximum number of versions in one block of results. An insert moves a quarter of them on average.
 const BLOCK: usize = 512;
 /// The initial capacity of the first block.
 const FIRST_BLOCK: usize = 16;
 
-/// The first versions of a response.
+/// The versions found so far for a range response, in response order and cut off after the limit.
 #[derive(Debug, Default)]
 pub(super) struct Found {
-    /// The most versions that are kept.
+    /// The maximum number of versions to keep: one more than the request's limit, or 0 for `count_only`.
     pub(super) most: usize,
-    /// None is empty.
+    /// The versions, split into blocks so that an insert moves few of them. No block is empty.
     blocks: VecDeque<VecDeque<Ranked>>,
     len: usize,
-    /// The most bytes that all versions need in the response, with those that were taken.
+    /// An upper bound on the encoded size of all results, including those already taken.
     pub(super) encoded_bytes: usize,
-    /// The charge for a sort by value: each value counts once for each step of a binary search among
-    /// the kept ones. This way of counting is a part of the format.
+    /// The bytes charged for sorting by value: each value counts once per step of a binary search among the results so far. All members must compute the same charge, so this formula is part of the log format.
     pub(super) compared_bytes: usize,
-    /// The versions stay in the order of their keys. Without a limit, the sizes above are the same.
+    /// Skips the sort and keeps the versions in key order. Without a limit, `encoded_bytes` and `compared_bytes` are the same either way.
     pub(super) is_unsorted: bool,
-    /// The request has no filter, and the order of the keys.
+    /// True if the request has no filters and asks for ascending key order, so versions are simply appended.
     is_plain: bool,
 }
 
-/// A version with the number by which it is sorted, or with 0 if the target has bytes.
+/// A version with its numeric sort key. The number is 0 when sorting by key or by value.
 type Ranked = (u64, Version);
 
 impl Found {
     pub(super) fn new(request: &RangeRequest) -> Found {
-        // One more than the limit shows that there are more.
+        // Keep one version beyond the limit, to detect whether the response must set `more`.
         let most = if request.count_only { 0 } else { limit(request).saturating_add(1) };
         Found { most, is_plain: is_by_key(request) && !has_filters(request), ..Found::default() }
     }
@@ -52,18 +50,17 @@ impl Found {
         self.len
     }
 
-    /// Returns the size of the keys and values of the response, before any is taken.
+    /// Returns the total size of the keys and values in the results. Only valid before any are taken.
     pub(super) fn payload_bytes(&self) -> usize {
         self.encoded_bytes - self.len * MAX_NUMBERS_BYTES
     }
 
-    /// Returns whether no later key can be a part of the response.
+    /// Returns whether the results are final, so that the rest of the range need not be visited.
     pub(super) fn is_full(&self, request: &RangeRequest) -> bool {
         self.len == self.most && (self.most == 0 || needs_first(request))
     }
 
-    /// Adds a version with a later key than all others, if it passes the filters and is among the
-    /// first ones.
+    /// Adds a version if it passes the filters and sorts within the limit. Versions must be added in ascending key order.
     #[inline]
     pub(super) fn add(&mut self, version: &Version, request: &RangeRequest, meter: &Meter) {
         if !self.is_plain {
@@ -75,7 +72,7 @@ impl Found {
         }
     }
 
-    /// Adds a version that follows all others in the response, if it passes the filters.
+    /// Appends a version if it passes the filters. The caller must supply versions in response order.
     pub(super) fn add_last(&mut self, version: &Version, request: &RangeRequest) {
         if passes(version, request) {
             self.len += 1;
@@ -89,7 +86,7 @@ impl Found {
         match self.blocks.back_mut() {
             Some(last) if last.len() < BLOCK => last.push_back(new),
             last => {
-                // A range that has filled a block probably fills the next one.
+                // A range that has filled one block will probably fill the next, so allocate its full capacity.
                 let keys = if last.is_some() { BLOCK } else { FIRST_BLOCK };
                 let mut block = VecDeque::with_capacity(keys.min(self.most));
                 block.push_back(new);
@@ -98,6 +95,7 @@ impl Found {
         }
     }
 
+    /// Inserts a version at its sorted position, and drops the last result if there are then too many.
     fn insert(&mut self, version: &Version, request: &RangeRequest, meter: &Meter) {
         if self.is_full(request) || !passes(version, request) {
             return;
@@ -105,6 +103,7 @@ impl Found {
         if request.sort_target() == SortTarget::Value {
             self.compared_bytes += version.value_bytes() * (1 + (1 + self.len).ilog2() as usize);
         }
+
         let new = (rank(version, request), version.clone());
         let is_before = |old: &Ranked| order(old, &new, request, meter).is_le();
         let last = self.blocks.back().and_then(VecDeque::back);
@@ -124,14 +123,16 @@ impl Found {
                 self.blocks.insert(at + 1, upper);
             }
         }
+
         self.len += 1;
         self.encoded_bytes += max_encoded_bytes(version, request);
         if self.len > self.most {
             self.remove_last(request);
         }
+        debug_assert!(self.len <= self.most, "at most one version beyond the limit is kept");
     }
 
-    /// Removes the version beyond the limit. Returns whether there was one.
+    /// Removes the extra version beyond the limit. Returns whether there was one, which is the response's `more` flag.
     pub(super) fn cut(&mut self, request: &RangeRequest) -> bool {
         let has_more = self.len > limit(request);
         if has_more {
@@ -140,12 +141,12 @@ impl Found {
         has_more
     }
 
-    /// Takes versions from the front, until they need `max_bytes`.
+    /// Removes and returns versions from the front, until their encoded size reaches `max_bytes`.
     pub(super) fn take(&mut self, max_bytes: usize, request: &RangeRequest) -> Vec<Version> {
         let mut taken = Vec::with_capacity(self.len.min(max_bytes / MAX_NUMBERS_BYTES + 1));
         let mut bytes = 0;
         if self.encoded_bytes <= max_bytes {
-            // All fit, so none needs to be loaded.
+            // Everything fits, so skip measuring each version, which would cost a cache miss.
             for block in self.blocks.drain(..) {
                 taken.extend(block.into_iter().map(|(_, version)| version));
             }
@@ -183,7 +184,7 @@ fn rank(version: &Version, request: &RangeRequest) -> u64 {
     }
 }
 
-/// Compares a version with one of a later key.
+/// Compares two versions in the request's sort order. `new` must have a later key than `old`.
 fn order(old: &Ranked, new: &Ranked, request: &RangeRequest, meter: &Meter) -> Ordering {
     let order = match request.sort_target() {
         SortTarget::Key => Ordering::Less,
@@ -193,24 +194,23 @@ fn order(old: &Ranked, new: &Ranked, request: &RangeRequest, meter: &Meter) -> O
     if request.sort_order() == SortOrder::Descend { order.reverse() } else { order }
 }
 
-/// Returns the most keys of a response.
+/// Returns the request's limit, or `usize::MAX` if it has none.
 fn limit(request: &RangeRequest) -> usize {
     usize::try_from(request.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX)
 }
 
-/// Returns whether the keys of a response are in ascending order.
+/// Returns whether the request asks for its results in ascending key order.
 #[must_use]
 pub fn is_by_key(request: &RangeRequest) -> bool {
     request.sort_target() == SortTarget::Key && request.sort_order() != SortOrder::Descend
 }
 
-/// Returns whether the first keys of the range that pass the filters are enough, up to the limit.
-/// Without an order, etcd sorts just these, unless there are filters.
+/// Returns whether the read can stop once it has enough matching keys for the limit. That holds in ascending key order. It also holds without a sort order and filters, because etcd then applies the limit before it sorts.
 pub(super) fn needs_first(request: &RangeRequest) -> bool {
     is_by_key(request) || request.sort_order() == SortOrder::None && !has_filters(request)
 }
 
-/// Returns whether a request selects keys by their revisions.
+/// Returns whether a request filters keys by their create or mod revision.
 #[must_use]
 pub fn has_filters(request: &RangeRequest) -> bool {
     let bounds = [
@@ -222,7 +222,7 @@ pub fn has_filters(request: &RangeRequest) -> bool {
     bounds != [0; 4]
 }
 
-/// Returns the most bytes that a version needs in the response.
+/// Returns an upper bound on the encoded size of `version` in the response.
 pub(super) fn max_encoded_bytes(version: &Version, request: &RangeRequest) -> usize {
     let payload_bytes = match request.keys_only {
         true => version.key().len(),
@@ -231,7 +231,7 @@ pub(super) fn max_encoded_bytes(version: &Version, request: &RangeRequest) -> us
     payload_bytes + MAX_NUMBERS_BYTES
 }
 
-/// Returns whether a version has the revisions that the request asks for.
+/// Returns whether `version` passes the request's filters on create and mod revision.
 fn passes(version: &Version, request: &RangeRequest) -> bool {
     let is_within = |revision: Revision, least: i64, most: i64| {
         let revision = revision.0.cast_signed();

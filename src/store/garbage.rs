@@ -1,4 +1,4 @@
-//! Frees the contents of a cleared store in small steps.
+//! Frees the contents of a cleared store incrementally.
 
 use hashbrown::HashTable;
 
@@ -11,7 +11,7 @@ use super::queue::Queue;
 use super::sorting::Sorting;
 use super::spared::{self, Spared};
 
-/// The removed contents of a store. Freeing millions of versions at once takes too long.
+/// The former contents of a cleared store. Freeing millions of versions at once would block the executor, so the caller frees them in small steps.
 #[derive(Debug, Default)]
 pub struct Garbage {
     pub(super) newest: Vec<HashTable<Version>>,
@@ -24,7 +24,7 @@ pub struct Garbage {
 }
 
 impl Garbage {
-    /// Frees some versions. Returns false if none are left.
+    /// Frees a small batch of versions. Returns false if none are left.
     pub fn free_some(&mut self) -> bool {
         const EVENTS: usize = 64;
         let parts = [

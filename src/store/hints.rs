@@ -1,26 +1,28 @@
-//! Finds the place of a new key in a chunk of the order, mostly without loading other keys.
+//! Speeds up the binary search for a new key's position within a chunk of the sorted index.
 //!
-//! Each comparison of two keys misses the cache. So a chunk into which keys are inserted remembers four bytes
-//! of each: those after the prefix that all share. Keys that come in ascending order need none.
+//! Keys are stored behind pointers, so each comparison is a cache miss. A chunk that receives inserts therefore keeps a *hint* for each key: the four bytes after the prefix that all keys in the chunk share, like PostgreSQL's abbreviated keys. Most comparisons then need only the hints. Keys that are appended in ascending order need no search and get no hints.
 
 use super::Version;
 use super::order::{GROWTH_KEYS, Key};
 
-/// The hints of one chunk.
+/// Abbreviated keys for one chunk of the sorted index, which let a search avoid loading most full keys.
 #[derive(Debug, Default)]
 pub(super) struct Hints {
-    /// For each key, a hint, or 0 until a search has loaded it. Empty before the first search.
+    /// The hint of each key in the chunk, or 0 if no search has loaded that key yet. Empty before the first search.
     values: Vec<u32>,
-    /// The start that all keys of the chunk have in common.
+    /// The prefix that all keys in the chunk share.
     prefix: Key,
 }
 
 impl Hints {
-    /// Returns the position of a new key among `versions`. The caller must insert it there.
+    /// Finds the position for a new key among `versions`, and inserts its hint there. The caller must insert the version at the returned position.
     pub(super) fn insert(&mut self, versions: &[Version], key: &[u8]) -> usize {
         if self.values.is_empty() || !key.starts_with(&self.prefix) {
             self.adapt(versions, key);
         }
+
+        debug_assert_eq!(self.values.len(), versions.len(), "each key has one hint");
+
         let hint = self.of(key);
         let mut low = 0;
         let mut high = versions.len();
@@ -34,6 +36,7 @@ impl Hints {
             assert!(order.is_ne(), "the key is new");
             (low, high) = if order.is_lt() { (middle + 1, high) } else { (low, middle) };
         }
+
         if self.values.len() == self.values.capacity() {
             self.values.reserve_exact(GROWTH_KEYS);
         }
@@ -41,7 +44,7 @@ impl Hints {
         low
     }
 
-    /// Keeps the hints of the `lower` part of a chunk, and returns those of the `upper` one.
+    /// Splits the hints after their chunk was split. Keeps those of `lower`, and returns those of `upper`.
     pub(super) fn split(&mut self, lower: &[Version], upper: &[Version]) -> Hints {
         if self.values.is_empty() {
             return Hints::default();
@@ -54,7 +57,7 @@ impl Hints {
         other
     }
 
-    /// Takes the longest prefix of `versions` and `key`. Forgets the hints if it has changed.
+    /// Recomputes the common prefix of `versions` and `key`. Resets all hints if the prefix has changed, because they are relative to it.
     fn adapt(&mut self, versions: &[Version], key: &[u8]) {
         let shared = |it: &Version| it.key().iter().zip(key).take_while(|(a, b)| a == b).count();
         let len =
@@ -64,7 +67,7 @@ impl Hints {
         }
     }
 
-    /// Returns a number that is not greater than that of any later key.
+    /// Returns the hint of `key`: the four bytes after the common prefix, padded with zeros. A greater key never has a smaller hint.
     fn of(&self, key: &[u8]) -> u32 {
         let rest = &key[self.prefix.len()..];
         u32::from_be_bytes(std::array::from_fn(|at| rest.get(at).copied().unwrap_or(0)))

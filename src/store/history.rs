@@ -1,13 +1,14 @@
-//! Keeps replaced versions, measures them, and frees them after a compaction.
+//! Keeps the replaced versions of keys, measures the history, and frees it after a compaction.
+//!
+//! A compaction only raises the first readable revision. *Trimming* then frees the memory in small steps:
 //!
 //! ```text
-//!                       before F     at F      after F        F: the compacted revision
-//!   events              freed        kept      kept
-//!   what they replaced  freed        freed     kept
+//!                            before C    at C     after C      C: the compacted revision
+//!   events                   freed       kept     kept
+//!   versions they replaced   freed       freed    kept
 //! ```
 //!
-//! A key may have several versions at one revision: etcd lets a transaction delete and put it, and an
-//! import keeps that revision. Readers see the last version, and watchers get all.
+//! A key may have several versions at one revision: etcd lets a transaction delete and put the same key, and an import preserves such revisions. Reads see the last of these versions, and watchers receive all of them.
 
 use std::collections::VecDeque;
 use std::mem::size_of;
@@ -17,14 +18,14 @@ use super::prefetch::{self, Batch};
 use super::{Keyed, PREFETCH_KEYS, Store, Table, Version, Watched, spared};
 use crate::types::Revision;
 
-/// The number of last events that a search tries first.
+/// The number of newest events that are scanned before falling back to a binary search of the event queue.
 const RECENT_EVENTS: usize = 16;
-/// A shorter queue of versions grows into a new allocation. A reallocation would look the old one up in the
-/// allocator's tables, which takes two cache misses that no prefetch covers.
+/// A full queue of versions below this length grows by moving to a new allocation instead of by `realloc`. A `realloc` looks up the old allocation in the allocator's tables, which costs two cache misses that cannot be prefetched.
 const SHORT_QUEUE: usize = 256;
 
-/// The replaced versions of a key, oldest first. There is at least one. The key's place in the order
-/// costs no memory here, and only keys that are overwritten need it.
+/// The replaced versions of one key, oldest first. There is always at least one.
+///
+/// The key's last known position in the sorted index is stored here too: it fits into the enum's padding, and only keys that are overwritten need it.
 #[derive(Debug)]
 pub(super) enum Older {
     One(Version, Place),
@@ -46,7 +47,7 @@ impl Older {
         *place
     }
 
-    /// Asks for the memory that a look-up of these keys and a [`push`](Older::push) need, in stages.
+    /// Prefetches the memory that looking up these keys and calling [`push`](Older::push) will touch. Each loop follows one more level of pointers.
     pub(super) fn prefetch(all: &[&Older]) {
         let mut queues = Batch::<&VecDeque<Version>>::new();
         for older in all {
@@ -66,6 +67,7 @@ impl Older {
         queues.iter().for_each(|versions| versions[0].prefetch());
     }
 
+    /// Appends the version that was just replaced, and stores the key's new position hint.
     pub(super) fn push(&mut self, version: Version, place: Place) {
         match self {
             Older::One(first, _) => {
@@ -85,12 +87,12 @@ impl Older {
         }
     }
 
-    /// Returns the last version up to `revision`.
+    /// Returns the last version at or before `revision`.
     fn at(&self, revision: Revision) -> Option<&Version> {
         let is_visible = |version: &Version| version.revision() <= revision;
         match self {
             Older::One(version, _) => is_visible(version).then_some(version),
-            // Watchers ask for the last one, and each step of a search may miss the cache.
+            // Watchers usually need the last version. Test it first, because each step of a binary search may miss the cache.
             Older::Many(versions, _) if versions.back().is_some_and(is_visible) => versions.back(),
             Older::Many(versions, _) => {
                 versions.get(versions.partition_point(is_visible).checked_sub(1)?)
@@ -98,14 +100,14 @@ impl Older {
         }
     }
 
-    /// Returns the versions from `revision` on.
+    /// Returns the versions at or after `revision`.
     fn iter_from(&self, revision: Revision) -> impl Iterator<Item = &Version> {
         let is_earlier = |version: &Version| version.revision() < revision;
         let parts = match self {
             Older::One(version, _) => [std::slice::from_ref(version), &[]],
             Older::Many(versions, _) => versions.as_slices().into(),
         };
-        // Most watchers need none, and each step of a search may miss the cache.
+        // Most watchers need no replaced version. Test the last one first, because each step of a binary search may miss the cache.
         let [front, back] = parts.map(|part| match part.last() {
             Some(last) if !is_earlier(last) => &part[part.partition_point(is_earlier)..],
             _ => &[],
@@ -129,8 +131,7 @@ impl Older {
 }
 
 impl Table<Older> {
-    /// Returns the version of a key at a revision, if it had a value then. `newest` is its newest
-    /// version.
+    /// Returns the version that a key had at `revision`, or `None` if the key did not exist then. `newest` must be the key's newest version.
     pub(super) fn at<'a>(&'a self, newest: &'a Version, revision: Revision) -> Option<&'a Version> {
         let found = if newest.revision() <= revision {
             newest
@@ -142,15 +143,14 @@ impl Table<Older> {
 }
 
 impl Store {
-    /// Frees some versions that no reader may ask for. Returns whether any are left. The more was
-    /// recorded since the last call, the more it frees, so that it keeps up with any load.
+    /// Frees a batch of compacted versions that no reader needs any more. Returns whether there may be more to free. The batch grows with the number of writes since the last call, so that trimming keeps up with any load.
     pub fn trim(&mut self) -> bool {
-        // Until a snapshot is loaded, the marks are those of the replaced state.
+        // While a snapshot is loading, the retention bounds still describe the previous state, so the invariants need not hold.
         if !self.is_loading {
             self.retention.assert_kept(self.events.len());
         }
         if self.is_sorting() {
-            // The removal of a key would start the sort over.
+            // Do not trim while the sorted index is being built: removing a key would restart the build.
             return false;
         }
 
@@ -161,6 +161,7 @@ impl Store {
             {
                 self.prefetch_trim(first);
             }
+            // Each step does the first of these that is possible: drop the oldest event, free the versions that a kept but compacted event replaced, or free a version left by a closed view.
             if let Some(event) = self.events.pop_front_if(|event| event.revision() < first) {
                 self.forget(&event);
             } else if let Some(event) = self.events.get(self.retention.released)
@@ -178,7 +179,7 @@ impl Store {
         true
     }
 
-    /// Returns the first revision whose events are kept for watchers.
+    /// Returns the first revision whose events must be kept for watchers.
     fn first_watched(&self) -> Revision {
         let Some(Watched { needed, wanted, max_bytes }) = self.retention.watched else {
             return self.next_revision();
@@ -188,8 +189,7 @@ impl Store {
         if compacted_bytes < max_bytes { needed.min(wanted) } else { needed }
     }
 
-    /// Gives up the events of the last revision, if that is compacted and has only deletes. They can
-    /// be as large as the deleted keys, and a full store accepts no write that would outdate them.
+    /// Lets trimming free the events of the latest revision, if that revision is compacted and has only deletes. They are normally kept until a later revision is compacted. But their tombstones can be as large as the deleted keys, and a full store accepts no write that would create a later revision.
     pub fn forget_deletes(&mut self) {
         let has_events = self.events.back().is_some_and(|last| last.revision() == self.revision);
         if self.retention.compacted == self.revision && has_events && self.last_put < self.revision
@@ -199,13 +199,13 @@ impl Store {
         }
     }
 
-    /// Returns the memory of the history that is not compacted.
+    /// Returns the memory used by the history after the compacted revision.
     #[must_use]
     pub fn readable_history_bytes(&self) -> usize {
         self.recorded_until(self.revision) - self.recorded_until(self.retention.compacted)
     }
 
-    /// Returns the revision to compact to so that about `bytes` of history stay, and no more.
+    /// Returns the revision to compact to, so that close to `bytes` of history remain, but no more.
     #[must_use]
     pub fn revision_keeping(&self, bytes: usize) -> Revision {
         let least_bytes = self.recorded_until(self.revision).saturating_sub(bytes);
@@ -218,7 +218,7 @@ impl Store {
         self.retention.first_event()
     }
 
-    /// Returns the kept versions of a key from `revision` on, given its newest one.
+    /// Returns the versions of a key at or after `revision` that are still in memory. `newest` must be the key's newest version.
     pub(super) fn versions_from<'a>(
         &'a self,
         newest: &'a Version,
@@ -229,11 +229,12 @@ impl Store {
         older.into_iter().flat_map(move |older| older.iter_from(revision)).chain(newest)
     }
 
+    /// Returns the events with a revision after `revision`, including those of a paused command.
     pub(super) fn events_after(
         &self,
         revision: Revision,
     ) -> impl DoubleEndedIterator<Item = &Version> + ExactSizeIterator {
-        // Most readers are near the end, and each comparison may miss the cache.
+        // Most readers are near the end of the queue. Scan from there first, because each step of a binary search may miss the cache.
         let is_earlier = |event: &Version| event.revision() <= revision;
         let first = match self.events.iter_from(0).rev().take(RECENT_EVENTS).position(is_earlier) {
             Some(later) => self.events.len() - later,
@@ -242,7 +243,7 @@ impl Store {
         self.events.iter_from(first)
     }
 
-    /// Returns the size of the history that was recorded up to a readable revision, or a bit less.
+    /// Returns the cumulative size of all history recorded up to `revision`, which must be readable. Sizes are only sampled at some revisions, so the result may be slightly low.
     pub(super) fn recorded_until(&self, revision: Revision) -> usize {
         if revision == self.revision && self.paused.is_none() {
             return self.retention.recorded_bytes;
@@ -250,14 +251,14 @@ impl Store {
         self.retention.marked_bytes(revision)
     }
 
-    /// Frees the versions that a trimmed event replaced, and its own version if it is a delete.
+    /// Frees the versions that `event` replaced, after it was removed from the event queue. If the event is a delete, also frees its tombstone.
     fn forget(&mut self, event: &Version) {
         self.retention.event_trimmed(event);
         if event.is_deleted() {
             self.deletes.add(event.key(), event.revision());
         }
 
-        // Versions of its revision may also follow the event. They stay.
+        // The key may have more versions at the same revision that were written after this event. Those must be kept.
         let key = event.key();
         let mut is_passed = false;
         self.free_older(event, |older| {
@@ -267,6 +268,8 @@ impl Store {
             }
             !is_passed && older.revision() <= event.revision()
         });
+
+        // If the tombstone is still the newest version, the key leaves the store entirely.
         if event.is_deleted() && self.newest.get(key).is_some_and(|newest| newest.is(event)) {
             self.retention.version_freed(event, event.revision());
             self.counts.freed_versions += 1;
@@ -277,7 +280,7 @@ impl Store {
         }
     }
 
-    /// Frees the replaced versions of an event's key, oldest first, while they are outdated.
+    /// Frees the replaced versions of the key of `event`, oldest first, as long as `is_outdated` returns true.
     fn free_older(&mut self, event: &Version, mut is_outdated: impl FnMut(&Version) -> bool) {
         let key = event.key();
         let until = event.revision();

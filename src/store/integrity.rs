@@ -1,26 +1,23 @@
-//! Finds damage in the memory of the store, and hashes the store for a comparison with others.
+//! Detects corruption in the store's memory, and hashes the store for comparison with other members.
 //!
-//! Each version has a checksum from its creation on. It is verified wherever damage could get a new
-//! checksum and spread: in a snapshot, in a backup, and when apply copies a value or
-//! compares it with one of about its length. A much longer value is unequal, whatever its bytes are.
+//! Each version gets a checksum when it is created. The checksum is verified wherever corrupt bytes could spread under a new, valid checksum: in snapshots, in backups, and when apply copies a value or compares it with one of similar length. A much longer value is not verified, because it is unequal regardless of its bytes.
 //!
-//! Reads of clients verify nothing. Leases, users and quotas have no checksum; only the hash covers them.
+//! Client reads verify nothing. Leases, users and quotas have no checksum, and are covered only by the hash.
 //!
-//! A member that finds a wrong checksum writes no more snapshots or backups, so the damage does not reach its files.
+//! A member that finds a wrong checksum writes no more snapshots or backups, so the corruption does not reach its files.
 
 use super::meter::COMPARED_BYTES;
 use super::{Page, StateHash, Store, Version};
 use crate::types::{Lease, Supplement, checksum_of};
 
 impl Store {
-    /// Returns whether damage was found. Only a snapshot that replaces the store resets this: the
-    /// damage may have changed the outcome of a command.
+    /// Returns whether a checksum mismatch was found. The corruption may have changed the outcome of a command, so the flag is only reset when a snapshot replaces the whole store.
     #[must_use]
     pub fn is_damaged(&self) -> bool {
         self.is_damaged.get()
     }
 
-    /// Verifies the versions of a page. Returns false if the store is [damaged](Store::is_damaged).
+    /// Verifies the checksums of the versions in `page`. Returns false if the store is [corrupt](Store::is_damaged).
     #[must_use]
     pub fn verify(&self, page: &Page) -> bool {
         if !page.versions.iter().all(Version::is_intact) {
@@ -29,7 +26,7 @@ impl Store {
         !self.is_damaged()
     }
 
-    /// Verifies a version whose value decides the outcome of a command.
+    /// Verifies the checksum of a version whose value affects the outcome of a command, and marks the store as corrupt on a mismatch.
     pub(super) fn rely_on(&self, version: &Version) {
         self.work.charge(version.payload_bytes() / COMPARED_BYTES);
         if !version.is_intact() {
@@ -37,8 +34,7 @@ impl Store {
         }
     }
 
-    /// Flips a bit of the value of `key`, as faulty memory would. This is for tests and the
-    /// simulator. Returns false if there is no such bit, or a command is paused.
+    /// Flips a bit in the value of `key`, to simulate faulty memory in tests and in the simulator. Returns false if the key is missing, its value is empty, or a command is paused.
     pub fn flip_bit(&mut self, key: &[u8]) -> bool {
         let old = self.get(key).filter(|old| !old.value().is_empty() && !self.is_paused());
         let Some(old) = old.cloned() else { return false };
@@ -48,8 +44,7 @@ impl Store {
 }
 
 impl Page {
-    /// Returns the hash of all that the page has. The sum over a [view](Store::open_state) is the
-    /// same on all members, wherever their pages end.
+    /// Returns the hash of the page's contents. The sum over all pages of a [view](Store::open_state) is the same on all members, regardless of where their pages end.
     #[must_use]
     pub fn state_hash(&self) -> StateHash {
         let numbers = |it: &Lease| [it.id.cast_unsigned(), it.ttl_s, it.left_ms.unwrap_or(0)];
@@ -63,7 +58,7 @@ impl Page {
 }
 
 impl StateHash {
-    /// Returns the hash of a replicated supplement. That of any other is the hash of nothing.
+    /// Returns the hash of a snapshot section. The summary of deletes may differ between members, so it hashes to zero.
     pub(super) fn of_supplement(part: &Supplement) -> StateHash {
         match part {
             Supplement::Quotas(part) => StateHash::of(&[checksum_of(part).into()]),

@@ -1,7 +1,6 @@
-//! Leases, and the keys that are attached to them.
+//! Grants, renews and expires leases, and tracks the keys that are attached to them.
 //!
-//! Apply reads no clock. The leader logs the time that passes as ticks (`replica/apply/lease_clock.rs`), so
-//! all members expire the same leases at the same position of the log.
+//! Apply must be deterministic, so it reads no clock. Instead, the leader logs the elapsed time in `Tick` commands (`replica/apply/lease_clock.rs`), and all members expire the same leases at the same log position.
 //!
 //! ```text
 //!   Grant, Renew ──> renewed ── next Tick ──> running ── Tick after the TTL, Revoke ──> keys deleted
@@ -9,12 +8,9 @@
 //!                       +──────── Renew ─────────+
 //! ```
 //!
-//! The time to live runs from the tick after a renewal, which the leader measured after the client
-//! had sent its request. So a lease never expires early.
+//! The TTL starts at the first tick after a grant or renewal. The leader measured that tick after the client had sent its request, so a lease never expires earlier than the client expects.
 //!
-//! Because renewals are in the log, no member needs to ask the leader about a lease, and an election
-//! neither shortens nor restarts one. The price is a disk write for each batch of renewals, and one
-//! every five seconds while any lease exists.
+//! Because renewals are in the log, any member can answer questions about a lease without the leader, and an election neither shortens nor restarts a TTL. The cost is one disk write per batch of renewals, and one every five seconds while any lease exists.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,28 +22,28 @@ use super::txn::DELETE_KEYS;
 use super::{Applied, Effect, Item, Paused, StateHash, Store, StoreError, Version};
 use crate::types::{Format, Lease, LeaseCommand, MAX_KEY_BYTES, OwnerPart, Revision, UserId};
 
-/// The expiry of a lease that waits for the next tick.
+/// The sentinel expiry time of a lease that was granted or renewed since the last tick. Its TTL starts at the next tick.
 const RENEWED: u64 = u64::MAX;
-/// The expiry of a lease that is being revoked.
+/// The sentinel expiry time of a lease that is being revoked. It sorts first, and counts as already expired.
 const REVOKED: u64 = 0;
-/// The memory of a lease in both indexes, and in the view of a snapshot.
+/// The memory of one lease: its entries in the indexes by id and by expiry, and the copy that a running snapshot holds.
 pub const LEASE_BYTES: usize = 128;
-/// The memory of an attached key in its index.
+/// The memory of one entry in the index of keys attached to leases.
 const ATTACHED_BYTES: usize = 32;
 
 #[derive(Debug, Default)]
 pub(super) struct Leases {
-    /// The sum of all ticks. Its origin differs between members.
+    /// The lease clock: the sum of all ticks. Its origin differs between members, so only differences are meaningful.
     time_ms: u64,
     by_id: BTreeMap<i64, Lifetime>,
     by_expiry: BTreeSet<(u64, i64)>,
-    /// The newest versions that have a lease, by its id.
+    /// The newest version of every key that has a lease, ordered by lease id and then by key.
     keys: BTreeSet<(i64, ByKey)>,
-    /// The number of leases that have a key.
+    /// The number of leases with at least one attached key.
     in_use: usize,
-    /// The number of leases that this process has expired.
+    /// The number of leases that have expired since this process started.
     expired: u64,
-    /// The latest ones, while they are [collected](Store::take_expiries).
+    /// The leases that expired since the last call of [`take_expiries`](Store::take_expiries), or `None` if they are not being collected.
     expiries: Option<Vec<Expiry>>,
     pub(super) claims: Claims,
     pub(super) owners: Owners,
@@ -56,11 +52,11 @@ pub(super) struct Leases {
 /// A lease that has expired.
 #[derive(Clone, Copy, Debug)]
 pub struct Expiry {
-    /// Its id.
+    /// The id of the lease.
     pub id: i64,
-    /// The revision at which its keys were deleted, if it had any.
+    /// The revision at which the lease's keys were deleted, if it had any.
     pub revision: Revision,
-    /// The number of those keys.
+    /// The number of keys that were deleted with the lease.
     pub deleted: usize,
 }
 
@@ -68,15 +64,16 @@ pub struct Expiry {
 struct Lifetime {
     ttl_s: u64,
     expires_ms: u64,
-    /// The number of keys that were attached since its grant, and still are.
+    /// The number of keys that were attached after the lease was granted, and are still attached.
     keys: u32,
 }
 
+/// A version that is ordered and compared by its key alone.
 #[derive(Debug)]
 pub(super) struct ByKey(pub(super) Version);
 
 impl Leases {
-    /// Notes the newest version of a key.
+    /// Adds a key's newest version to the index of attached keys, if it has a lease.
     pub(super) fn attach(&mut self, version: &Version) {
         if let Some(id) = version.lease()
             && self.keys.replace((id, ByKey(version.clone()))).is_none()
@@ -85,7 +82,7 @@ impl Leases {
         }
     }
 
-    /// Forgets a version that is replaced or deleted, and the claims on it.
+    /// Removes a replaced or deleted version from the index of attached keys, and drops the lock claims on its key.
     pub(super) fn detach(&mut self, version: &Version) {
         if let Some(id) = version.lease() {
             self.claims.take(version.key());
@@ -94,7 +91,7 @@ impl Leases {
         }
     }
 
-    /// An imported or salvaged key may be older than its lease, and is then missing from the count.
+    /// Adjusts the key count of a lease. An imported or salvaged key may predate its lease and be missing from the count, so the subtraction saturates.
     fn count_keys(&mut self, id: i64, change: i32) {
         let Some(Lifetime { keys, .. }) = self.by_id.get_mut(&id) else { return };
         self.in_use -= usize::from(*keys > 0);
@@ -109,7 +106,7 @@ impl Leases {
             + self.owners.memory_bytes()
     }
 
-    /// Removes all leases. The time changes, because the snapshot that follows may contain ticks.
+    /// Removes and returns all leases, before a snapshot is loaded. The lease clock advances by 1 ms, so that its observers notice a change: the snapshot may include ticks.
     pub(super) fn clear(&mut self) -> Leases {
         std::mem::replace(
             self,
@@ -117,7 +114,7 @@ impl Leases {
         )
     }
 
-    /// Frees a part of removed leases. Returns false if nothing was left.
+    /// Frees one entry of each index, after the store was cleared. Returns false if nothing was left.
     pub(super) fn free_one(&mut self) -> bool {
         self.by_expiry.pop_last();
         self.by_id.pop_last().is_some()
@@ -131,13 +128,16 @@ impl Leases {
         self.reschedule(id, left_ms.map_or(RENEWED, |left_ms| self.after(left_ms)));
     }
 
-    /// Returns false if there is no such lease.
+    /// Sets the expiry time of a lease. Returns false if there is no such lease.
     fn reschedule(&mut self, id: i64, expires_ms: u64) -> bool {
         let Some(lifetime) = self.by_id.get_mut(&id) else { return false };
-        self.by_expiry.remove(&(std::mem::replace(&mut lifetime.expires_ms, expires_ms), id));
+        let old_expires_ms = std::mem::replace(&mut lifetime.expires_ms, expires_ms);
+        let was_indexed = self.by_expiry.remove(&(old_expires_ms, id));
+        debug_assert!(was_indexed || old_expires_ms == RENEWED, "only a new lease lacks an expiry");
         self.by_expiry.insert((expires_ms, id))
     }
 
+    /// Returns the lease time `duration_ms` from now, capped so that it cannot collide with `RENEWED`.
     fn after(&self, duration_ms: u64) -> u64 {
         self.time_ms.saturating_add(duration_ms).min(RENEWED / 2)
     }
@@ -149,13 +149,13 @@ impl Leases {
 }
 
 impl Store {
-    /// Returns a lease.
+    /// Returns the lease with this id, if it exists.
     #[must_use]
     pub fn lease(&self, id: i64) -> Option<Lease> {
         self.leases.by_id.get(&id).map(|lifetime| self.leases.describe(id, *lifetime))
     }
 
-    /// Returns all leases, by id.
+    /// Returns all leases, ordered by id.
     pub fn leases(&self) -> impl ExactSizeIterator<Item = Lease> {
         self.leases.by_id.iter().map(|(id, lifetime)| self.leases.describe(*id, *lifetime))
     }
@@ -168,43 +168,43 @@ impl Store {
         positive.chain(negative).map(|(id, lifetime)| self.leases.describe(*id, *lifetime))
     }
 
-    /// Returns the name of the user that has taken a lease under access control.
+    /// Returns the name of the user that requested a lease, if it was granted while access control was on.
     #[must_use]
     pub fn lease_owner(&self, id: i64) -> Option<&str> {
         self.leases.owners.of(id)
     }
 
-    /// Returns the number of leases that a user holds. Without access control, the one anonymous user holds all.
+    /// Returns the number of leases that a user owns. While access control is off, all leases count as the caller's.
     #[must_use]
     pub fn leases_held_by(&self, user: UserId) -> usize {
         let name = self.auth.name_of(user).filter(|_| self.auth.is_enabled());
         name.map_or(self.leases.by_id.len(), |name| self.leases.owners.count(name))
     }
 
-    /// Returns the memory of the leases that have no key.
+    /// Returns the estimated memory of the leases that have no attached keys.
     #[must_use]
     pub fn empty_lease_bytes(&self) -> usize {
         let Leases { by_id, in_use, owners, .. } = &self.leases;
         (by_id.len() - in_use) * (LEASE_BYTES + owners.memory_bytes() / by_id.len().max(1))
     }
 
-    /// Returns the ids of all leases. The first one expires first.
+    /// Returns the ids of all leases, ordered by expiry time.
     pub fn lease_ids(&self) -> impl DoubleEndedIterator<Item = i64> {
         self.leases.by_expiry.iter().map(|(_, id)| *id)
     }
 
-    /// Returns the keys of a lease in their order, with the changes of a paused command.
+    /// Returns the keys attached to a lease, in key order. The changes of a paused command are included.
     pub fn leased_keys(&self, id: i64) -> impl Iterator<Item = &Version> {
         self.leased_keys_from(id, &[])
     }
 
-    /// Returns the same from `key` on.
+    /// Returns the keys attached to a lease, starting at `key`.
     pub(super) fn leased_keys_from(
         &self,
         id: i64,
         key: &[u8],
     ) -> impl Iterator<Item = &Version> + use<'_> {
-        // The end of a range may be longer than any key.
+        // `key` may be a range end that exceeds the maximum key length, which `Version::new` rejects. Search for the keys after its truncated form instead.
         let start = &key[..key.len().min(MAX_KEY_BYTES)];
         let first = (id, ByKey(Version::new(&Item::deleted(start, Revision(0)))));
         let first = if start == key { Bound::Included(first) } else { Bound::Excluded(first) };
@@ -215,29 +215,29 @@ impl Store {
             .map(|(_, key)| &key.0)
     }
 
-    /// Returns a time that each tick advances.
+    /// Returns the lease clock, which each tick advances. Its origin differs between members.
     #[must_use]
     pub fn lease_time_ms(&self) -> u64 {
         self.leases.time_ms
     }
 
-    /// Returns the number of leases that this process has expired.
+    /// Returns the number of leases that have expired since this process started.
     #[must_use]
     pub fn expired_leases(&self) -> u64 {
         self.leases.expired
     }
 
-    /// Returns the expiries that were collected since the last call, and sets whether the next ones are.
+    /// Takes the leases that expired since the last call. Later expiries are recorded only if `collects` is true.
     pub fn take_expiries(&mut self, collects: bool) -> Vec<Expiry> {
         std::mem::replace(&mut self.leases.expiries, collects.then(Vec::new)).unwrap_or_default()
     }
 
-    /// Adds leases of a snapshot.
+    /// Loads leases from a snapshot.
     pub fn load_leases(&mut self, leases: &[Lease]) {
         leases.iter().for_each(|lease| self.leases.insert(*lease));
     }
 
-    /// Adds their owners, after the leases. A salvage may have lost some of those.
+    /// Loads lease owners from a snapshot, after the leases. Entries for missing leases are skipped, because a salvage may have lost the lease.
     pub(super) fn load_owners(&mut self, part: &OwnerPart) {
         let Leases { by_id, owners, .. } = &mut self.leases;
         for owner in &part.owners {
@@ -253,7 +253,7 @@ impl Store {
         leases.chain(keys).chain([self.leases.claims.state_hash()]).sum()
     }
 
-    /// Applies a command of leases, as [`Store::begin`] does.
+    /// Applies a lease command. Like [`Store::begin`], it returns `None` if the command paused.
     pub(super) fn begin_lease(
         &mut self,
         command: LeaseCommand,
@@ -262,7 +262,7 @@ impl Store {
     ) -> Option<Applied> {
         self.work.charge(1);
         let result = match command {
-            // A faulty peer may have logged it.
+            // Formats before `LEASED` have no leases, but a faulty peer may have logged the command.
             _ if self.format < Format::LEASED => Err(StoreError::LeaseNotFound),
             LeaseCommand::Grant { id, .. } if self.lease(id).is_some() => {
                 Err(StoreError::LeaseExists)
@@ -293,8 +293,9 @@ impl Store {
         Some(self.finish(result))
     }
 
-    /// Removes the leases that have ended. A revoke has the revision before it. A tick has none, and also
-    /// starts the time of the renewed leases.
+    /// Removes the expired and revoked leases, and deletes their keys. Returns `None` if it paused.
+    ///
+    /// For a revoke, `revoked_at` is the store's revision before the command. For a tick it is `None`, and the TTLs of the renewed leases are started too.
     pub(super) fn sweep(&mut self, revoked_at: Option<Revision>, until: u64) -> Option<Applied> {
         let is_tick = revoked_at.is_none();
         while self.work() < until {
@@ -319,17 +320,21 @@ impl Store {
         None
     }
 
-    /// Deletes further keys of the first lease to expire, all at one revision, and then the lease.
+    /// Deletes up to `max_keys` keys of lease `id`, which must be the first to expire. After its last key, removes the lease. All its keys are deleted at one revision.
     fn continue_revoke(&mut self, id: i64, max_keys: usize) {
+        debug_assert_eq!(self.leases.by_expiry.first().map(|(_, first)| *first), Some(id), "leases end in order of expiry");
+
         let at = self.next_revision();
         let delete = |old: &Version| Version::new(&Item::deleted(old.key(), at));
         let deletes: Vec<Version> = self.leased_keys(id).take(max_keys).map(delete).collect();
         let is_last = deletes.len() < max_keys;
         deletes.into_iter().for_each(|delete| self.record(delete));
+
         if is_last {
             let ended = self.leases.by_id.remove(&id);
             assert!(ended.is_some_and(|it| it.keys == 0), "a lease ends after its keys");
             self.leases.owners.remove(id);
+
             let deleted = self.events_after(self.revision).len();
             if self.leases.by_expiry.pop_first() != Some((REVOKED, id)) {
                 self.leases.expired += 1;
@@ -337,6 +342,7 @@ impl Store {
                     expiries.push(Expiry { id, revision: at, deleted });
                 }
             }
+
             if deleted > 0 {
                 self.revision = at;
                 self.retention.mark(at);

@@ -1,7 +1,6 @@
-//! Finds the keys that a lease had at one revision, a few at a time, while writes continue.
+//! Lists the keys that were attached to a lease at one revision, incrementally, while writes continue.
 //!
-//! The index of leases has only the newest versions. So a search takes from it the keys that have not
-//! changed, and then finds the others by the events since its revision.
+//! The index of attached keys holds only the newest versions. A search therefore has two phases. It first takes the keys from the index that have not changed since its revision. It then finds the changed keys through the events after that revision.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -9,7 +8,7 @@ use std::ops::Range;
 use super::lease::ByKey;
 use super::{Store, Version, View};
 
-/// A search for the keys of a lease. Close its view with [`Store::close`].
+/// An incremental search for the keys attached to a lease. The caller must close its view with [`Store::close`].
 #[derive(Debug)]
 pub struct LeasedKeys {
     id: i64,
@@ -19,35 +18,35 @@ pub struct LeasedKeys {
     key_bytes: usize,
 }
 
-/// The part that was not visited.
+/// The phase of a search, with the position at which it continues.
 #[derive(Debug)]
 enum Rest {
-    /// The index from this key on.
+    /// Reading the index of attached keys, from this key on.
     Index(Vec<u8>),
-    /// The events with these numbers.
+    /// Reading the events with these sequence numbers, to find keys that changed during the search.
     Events(Range<u64>),
 }
 
 impl LeasedKeys {
-    /// Returns the view that keeps the versions of the search.
+    /// Returns the view that keeps the versions at the search's revision from being freed.
     #[must_use]
     pub fn view(&self) -> &View {
         &self.view
     }
 
-    /// Returns the number of keys that were found and not taken.
+    /// Returns the number of keys that were found and not yet taken.
     #[must_use]
     pub fn count(&self) -> usize {
         self.found.len()
     }
 
-    /// Returns the size of all keys that were found.
+    /// Returns the total size of all keys that were found.
     #[must_use]
     pub fn key_bytes(&self) -> usize {
         self.key_bytes
     }
 
-    /// Takes the first key, once the search is complete.
+    /// Takes the smallest remaining key. Call it only once the search is complete.
     pub fn pop(&mut self) -> Option<Version> {
         self.found.pop_first().map(|key| key.0)
     }
@@ -60,16 +59,16 @@ impl LeasedKeys {
 }
 
 impl Store {
-    /// Begins a search for the keys that a lease has now.
+    /// Begins a search for the keys that are attached to a lease at the current revision.
     pub fn search_lease(&mut self, id: i64) -> LeasedKeys {
         let view = self.open_view(None).expect("the present revision is readable");
         LeasedKeys { id, view, rest: Rest::Index(Vec::new()), found: BTreeSet::new(), key_bytes: 0 }
     }
 
-    /// Visits up to `max_keys` further keys of the index, and as many events. Returns whether the search
-    /// is complete, or `None` if its view was ended.
+    /// Continues a search, visiting up to `max_keys` index entries and up to `max_keys` events. Returns whether the search is complete, or `None` if the store has cancelled its view.
     pub fn search_lease_on(&self, search: &mut LeasedKeys, max_keys: usize) -> Option<bool> {
         let revision = self.is_open(&search.view).then(|| search.view.revision())?;
+
         if let Rest::Index(start) = &search.rest {
             let mut versions = self.leased_keys_from(search.id, start);
             let unchanged = versions.by_ref().take(max_keys).filter(|it| it.revision() <= revision);
@@ -80,6 +79,7 @@ impl Store {
                 None => Rest::Events(end - self.events_after(revision).len() as u64..end),
             };
         }
+
         let Rest::Events(numbers) = &mut search.rest else { return Some(false) };
         let events = numbers.by_ref().take(max_keys);
         let events =

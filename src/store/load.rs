@@ -1,13 +1,13 @@
-//! Fills an empty store with the parts of a snapshot.
+//! Fills an empty store with the contents of a snapshot.
 //!
-//! A snapshot announces its number of keys, so the table does not grow while it loads.
+//! A snapshot states its number of keys in advance, so the hash table can be sized once and does not grow while loading.
 
 use super::prefetch::Batch;
 use super::{PREFETCH_KEYS, Store, Version};
 use crate::proto::mvccpb::KeyValue;
 use crate::types::{AuthPart, Format, HistoryStart, Revision, Supplement};
 
-/// The floor of the summary of deletes, until a snapshot has brought one.
+/// The sentinel floor of the summary of deletes while a snapshot is loading and has not supplied a summary.
 const NO_SUMMARY: Revision = Revision(u64::MAX);
 
 impl Store {
@@ -22,18 +22,17 @@ impl Store {
         self.is_loading = true;
     }
 
-    /// Prepares the empty store for this many keys. A table that grows reads all its keys again.
+    /// Reserves hash table capacity for `keys` keys in the empty store. Growing the table later would rehash all its keys.
     pub fn reserve(&mut self, keys: usize) {
         self.newest.reserve(keys);
     }
 
-    /// Adds keys of a snapshot: first the versions from before the compacted revision, then all
-    /// later ones.
+    /// Loads a batch of versions from a snapshot. The versions from before the compacted revision must come first, followed by all later ones in revision order.
     pub fn load(&mut self, messages: &[KeyValue]) {
         for messages in messages.chunks(PREFETCH_KEYS) {
             let hashes = self.prefetch_writes(messages.iter().map(|message| &message.key[..]));
             let versions: Batch<Version> = messages.iter().map(Version::from).collect();
-            // Each insert misses the cache. In a loop of their own, they wait for the memory together.
+            // Each insert misses the cache. Doing the inserts in a separate, tight loop lets the CPU overlap those misses.
             let copies = hashes.iter().zip(versions.clone());
             let olds: Batch<_> =
                 copies.map(|(hash, copy)| self.newest.insert(*hash, copy)).collect();
@@ -44,7 +43,7 @@ impl Store {
         }
     }
 
-    /// Adds the event of a version, unless that is compacted.
+    /// Appends a loaded version to the event queue, unless it is older than the compacted revision.
     fn load_event(&mut self, version: &Version) {
         if self.format == Format::FIRST || version.revision() < self.retention.compacted {
             return;
@@ -57,12 +56,12 @@ impl Store {
         self.add_event(version);
     }
 
-    /// Adds users and roles of a snapshot.
+    /// Loads users and roles from a snapshot.
     pub fn load_auth(&mut self, part: AuthPart) {
         self.auth.load(part);
     }
 
-    /// Adds the quotas, owners of leases, or the summary of deletes of a snapshot.
+    /// Loads a snapshot section: the quotas, lease owners, or the summary of deletes.
     pub fn load_supplement(&mut self, part: Supplement) {
         match part {
             Supplement::Quotas(part) => self.sizes.quotas.load(part),
@@ -74,22 +73,23 @@ impl Store {
         }
     }
 
-    /// Notes that all keys of the snapshot are loaded.
+    /// Completes the loading of a snapshot, and derives the retention bounds from the events that it contained.
     pub fn loaded(&mut self) {
         self.is_loading = false;
         self.retention.recorded = 0;
-        // The member that wrote the snapshot may have given up the events of the compacted revision.
+
+        // The member that wrote the snapshot may have discarded the events of the compacted revision. Watches must then start after that revision.
         let has_events =
             self.events.get(0).is_some_and(|first| first.revision() == self.retention.compacted);
         if !has_events && self.retention.compacted > Revision(1) {
             self.retention.forgotten_before = self.retention.compacted.next();
         }
-        (self.retention.last_trimmed, self.retention.last_released) =
-            (self.first_event().prev(), self.retention.compacted);
+
+        self.retention.last_trimmed = self.first_event().prev();
+        self.retention.last_released = self.retention.compacted;
         self.retention.mark(self.revision);
 
-        // Without a summary, only the deletes among the events are known. A summary may exclude those of the compacted
-        // revision, whose names a client has had erased.
+        // If the snapshot had no summary of deletes, only the deletes among its events are known, so the floor is the first event. A summary's floor may be just after the compacted revision, if a client's compaction erased the names deleted there.
         let has_summary = self.deletes.floor != NO_SUMMARY;
         let highest = if has_summary { self.compacted().next() } else { self.first_event() };
         self.deletes.floor = self.deletes.floor.min(highest);

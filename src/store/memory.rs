@@ -1,28 +1,27 @@
-//! Measures the memory of the store, and defragments it.
+//! Accounts for the memory that the store uses, and defragments that memory.
 
 use super::meter::VISIT_BYTES;
 use super::order::Place;
 use super::quotas::Quotas;
 use super::{Store, Version, pool};
 
-/// The memory of a key in the table and the order.
+/// The memory that each key takes in the hash table and the sorted index together.
 pub const INDEX_BYTES: usize = 24;
-/// The memory of a delete beside its key: the version, the event, and an entry among older versions.
+/// The memory of a delete, excluding the key's bytes: the tombstone, its event, and an entry in the table of replaced versions.
 const DELETE_BYTES: usize = 72;
-/// The bytes of an item of a snapshot beside its key and value. Few have more.
+/// The typical size of a version in a snapshot, excluding its key and value. Few versions need more.
 const ITEM_BYTES: usize = 32;
-/// The padding of frames adds at most one in this many parts to a snapshot.
+/// Frame padding adds at most `1 / PADDING_PARTS` to the size of a snapshot.
 const PADDING_PARTS: usize = 64;
-/// The keys that one step of defragmentation visits. The allocator reuses the last 200 freed
-/// allocations of a size first, so a step must move many more.
+/// The number of keys that one defragmentation step visits. The allocator first reuses the last 200 freed allocations of a size, so a step must move many more than that to fill any gaps.
 const MOVED_KEYS: usize = 2 << 10;
-/// The most bytes that one step of defragmentation copies.
+/// The maximum number of bytes that one defragmentation step copies.
 const MOVED_BYTES: usize = 2 << 20;
 
-/// The sums over all keys that have a value.
+/// Running totals over all live keys, that is, keys whose newest version is not a tombstone.
 #[derive(Debug, Default)]
 pub(super) struct Sizes {
-    /// The number of those keys.
+    /// The number of live keys.
     pub(super) count: usize,
     keys: usize,
     payloads: usize,
@@ -59,7 +58,7 @@ impl Store {
         self.sizes.payloads
     }
 
-    /// Returns the memory that all keys, their values, the leases, the users and the quotas need.
+    /// Returns the memory used by the current state without its history: keys, values, leases, users and quotas.
     #[must_use]
     pub fn present_bytes(&self) -> usize {
         self.sizes.allocations
@@ -69,13 +68,13 @@ impl Store {
             + self.sizes.quotas.memory_bytes()
     }
 
-    /// Returns the memory of the history, with the compacted part that is not freed yet.
+    /// Returns the memory used by the history, including the compacted part that is not freed yet.
     #[must_use]
     pub fn history_bytes(&self) -> usize {
         self.retention.history_bytes
     }
 
-    /// Returns the memory that only a running snapshot or backup needs. Several mostly share it.
+    /// Returns the memory of the versions that are kept only for running snapshots and backups. Concurrent ones mostly pin the same versions, so this is their maximum and not their sum.
     #[must_use]
     pub fn spared_bytes(&self) -> usize {
         self.retention.spared.values().map(|it| it.bytes).max().unwrap_or(0)
@@ -87,7 +86,7 @@ impl Store {
         self.present_bytes() + self.retention.history_bytes + self.spared_bytes()
     }
 
-    /// Returns a generous estimate of the size of a snapshot that is cut now.
+    /// Returns an upper estimate of the size of a snapshot taken now.
     #[must_use]
     pub fn snapshot_bytes(&self) -> usize {
         let bytes = self.sizes.payloads
@@ -100,25 +99,25 @@ impl Store {
         bytes + bytes / PADDING_PARTS
     }
 
-    /// Returns the additional memory that a delete of all keys needs until it is compacted.
+    /// Returns the additional memory that deleting all keys would need for tombstones, until the delete is compacted.
     #[must_use]
     pub fn delete_bytes(&self) -> usize {
         self.sizes.keys / 4 * 5 + self.len() * DELETE_BYTES
     }
 
-    /// Returns the size of all history that was ever freed.
+    /// Returns the cumulative size of all history that has been freed.
     #[must_use]
     pub fn freed_bytes(&self) -> usize {
         self.retention.recorded_bytes - self.retention.history_bytes
     }
 
-    /// Copies the values of some keys from `start` on to new allocations. These fill the gaps that
-    /// deleted values left, so that whole pages become free. Returns the key at which to continue.
+    /// Copies a batch of versions, from key `start` on, to new allocations. The copies fill the gaps that freed values left, so that whole pages become free. Returns the key at which to continue, or `None` after the last key.
     ///
     /// # Panics
     /// When a command is paused.
     pub fn defragment(&mut self, start: &[u8]) -> Option<Vec<u8>> {
         assert!(self.paused.is_none(), "changes are published in the order of their revisions");
+
         let mut moves = Vec::new();
         let mut bytes = 0;
         let mut next = None;
@@ -127,21 +126,24 @@ impl Store {
                 next = Some(old.key().to_vec());
                 break;
             }
+            // Skip a version whose event a snapshot may have pinned: the old allocation would not be freed.
             let is_spared = self.retention.spared.values().any(|it| it.has_event_of(old));
             if !old.is_deleted() && old.memory_bytes() <= pool::MAX_BYTES && !is_spared {
                 bytes += old.memory_bytes();
                 moves.push((old.clone(), old.moved()));
             }
         }
+
         for (old, new) in moves {
             self.relocate(&old, new);
         }
         next
     }
 
-    /// Puts a copy in the place of the newest version of a key, unless its event is too far away.
+    /// Replaces `old`, the newest version of its key, with the copy `new` in all indexes. Does nothing if the event of `old` is not among the first `MOVED_KEYS` events of its revision, because searching further would take too long.
     pub(super) fn relocate(&mut self, old: &Version, new: Version) {
         self.work.charge(1 + new.payload_bytes() / VISIT_BYTES);
+
         let first = self.events.partition_point(|event| event.revision() < old.revision());
         if self.events.get(first).is_some_and(|event| event.revision() == old.revision()) {
             let is_old = |event: &Version| event.is(old);
@@ -149,6 +151,7 @@ impl Store {
             let Some(later) = found else { return };
             self.events[first + later] = new.clone();
         }
+
         if let Some(changes) = &mut self.changes {
             changes.push(Some(old), &new);
         }

@@ -1,28 +1,22 @@
-//! Counts the work of the store where it is done.
+//! Counts the work that the store does, so that long commands and reads can pause and let other tasks run.
 //!
-//! The count differs between members, because each frees old versions at its own pace. It decides
-//! when a command or a read pauses, and never what they return.
+//! The count differs between members, because each frees old versions at its own pace. It may therefore decide when a command or a read pauses, but never what it returns.
 //!
-//! The log has requests, so a costly one would stall all members at once, and again at each replay.
-//! Iterators and comparisons therefore charge the meter. Apply pauses by it, also within the compares,
-//! reads and deletes of a transaction, and readers see the last whole revision meanwhile. Calls outside
-//! the log pause in the same way, and a stream frees a large state over several turns.
-//! `service/tests/cost.rs` compares the meter with the real steps.
+//! The log contains requests, not their effects, so one expensive request would stall all members at once, and again on every replay. To prevent that, iterators and comparisons charge this meter, and apply pauses when its budget is used up, even within the compares, reads and deletes of a transaction. Readers see the last complete revision in the meantime. Reads outside the log pause in the same way, and a stream frees a large state over several time slices. `service/tests/cost.rs` compares the meter with the work actually done.
 //!
-//! A few steps are bounded by a limit instead: decoding a request, encoding the response to a
-//! transaction or a list of leases, and the check of rights (`auth/rights.rs`).
+//! A few steps cannot pause, and are bounded by size limits instead: decoding a request, encoding the response to a transaction or a list of leases, and checking permissions (`auth/rights.rs`).
 
 use std::cell::Cell;
 use std::cmp::Ordering;
 
-/// Copying this many bytes counts as visiting a key.
+/// Copying this many bytes costs one work unit, the same as visiting a key.
 pub(super) const VISIT_BYTES: usize = 512;
-/// Testing this many keys of a request against a range takes about as long as visiting a key.
+/// Testing this many keys or ranges against a range costs one work unit, the same as visiting a key.
 pub(super) const TESTED_KEYS: usize = 16;
-/// Comparing this many bytes counts as visiting a key.
+/// Comparing this many bytes costs one work unit, the same as visiting a key.
 pub(super) const COMPARED_BYTES: usize = 4 << 10;
 
-/// The work so far. A unit is the visit of a key.
+/// A running total of the work that the store has done. One unit is the cost of visiting one key.
 #[derive(Debug, Default)]
 pub(super) struct Meter(Cell<u64>);
 
@@ -35,7 +29,7 @@ impl Meter {
         self.0.set(self.total() + units as u64);
     }
 
-    /// Returns the total after `units` more.
+    /// Returns what the total will be after `units` more work. Callers use it as the point at which to pause.
     pub(super) fn after(&self, units: usize) -> u64 {
         self.total().saturating_add(units as u64)
     }
@@ -45,7 +39,7 @@ impl Meter {
         until.saturating_sub(self.total()) as usize
     }
 
-    /// Compares two byte strings, and charges for their common prefix.
+    /// Compares two byte strings, and charges the meter for the length of their common prefix.
     pub(super) fn compare(&self, one: &[u8], other: &[u8]) -> Ordering {
         let pairs =
             one.as_chunks::<COMPARED_BYTES>().0.iter().zip(other.as_chunks::<COMPARED_BYTES>().0);
@@ -54,8 +48,7 @@ impl Meter {
         one[equal * COMPARED_BYTES..].cmp(&other[equal * COMPARED_BYTES..])
     }
 
-    /// Visits elements for a unit each, until `visit` returns false. Once the total has reached
-    /// `until`, it pauses and returns the next element. It always visits the first one.
+    /// Calls `visit` on each element and charges one unit for it, until `visit` returns false. If the total reaches `until` first, pauses and returns the first unvisited element. The first element is always visited, which guarantees progress.
     pub(super) fn walk<T>(
         &self,
         elements: impl Iterator<Item = T>,

@@ -1,29 +1,24 @@
-//! The versioned key-value store: keys, their versions, and transactions, as a pure state machine.
+//! The multi-version key-value store, as a deterministic state machine without I/O.
 //!
 //! ```text
-//!   newest   table    key -> its newest version                     table, version
-//!   older    table    key -> versions that it replaced, oldest first
-//!   order    chunks   the newest versions, by key, with counts      order, sorting
-//!   events   queue    all versions by revision                      events, queue
-//!   leases   trees    by id and by expiry, and their keys           lease, claim, owners
-//!   auth     trees    users and roles                               auth
-//!   quotas   list     limits and sums, by prefix                    quotas
-//!   deletes  list     ranges in which compacted deletes lie         deletes, resume
+//!   part           structure    contents
+//!   newest         hash table   key -> its newest version
+//!   older          hash table   key -> its replaced versions, oldest first
+//!   sorted index   chunks       the newest versions in key order, with key counts
+//!   events         queue        all versions in revision order
+//!   leases         trees        leases by id and by expiry, their keys, lock claims and owners
+//!   auth           trees        users and roles
+//!   quotas         list         the limit and the usage of each prefix
+//!   deletes        list         key ranges that cover the compacted deletes
 //! ```
 //!
-//! Every change has a revision, which is one more than that of the change before. A transaction
-//! makes one change. The empty store has revision 1. A delete is a version without a value. So the
-//! store can be read as it was at any revision since the last compaction (`view`, `range`, `count`).
+//! Each change gets the next revision, and a transaction is one change. An empty store has revision 1. A delete writes a *tombstone*, which is a version without a value; all other versions are *live*. The store can therefore be read as it was at any revision since the last compaction (`view.rs`, `range.rs`, `count.rs`).
 //!
-//! A compaction decides what may be read, on all members alike. [`Store::trim`] frees the rest, a
-//! little at a time, and keeps what an open view needs (`retention`, `history`, `spared`).
+//! A compaction sets the first readable revision, identically on all members. [`Store::trim`] then frees the older versions in small steps, except those that an open view still needs (`retention.rs`, `history.rs`, `spared.rs`).
 //!
-//! The store interprets etcd's requests (`range`, `check`, `decide`, `txn`): the log has them as
-//! clients sent them, and each member decides their outcome when it applies them. Commands and reads
-//! (`query`) pause after some [work](Store::work), which never changes their outcome (`meter`).
+//! The log contains etcd's requests as the clients sent them, and each member determines their outcome when it applies them (`check.rs`, `decide.rs`, `txn.rs`). Commands and reads pause after a given amount of [work](Store::work), so that they cannot block the executor. Pausing never changes their outcome (`meter.rs`).
 //!
-//! Most of the time of a write goes to cache misses. So apply hashes the keys of the next commands, asks
-//! for their memory (`prefetch`), and then uses each hash for both tables (`write`).
+//! Most of the time of a write is spent on cache misses. Apply therefore hashes the keys of the next commands in advance, prefetches their memory (`prefetch.rs`), and uses each hash for both tables (`write.rs`).
 
 mod auth;
 mod block;
@@ -124,22 +119,23 @@ use sorting::Sorting;
 use table::KeyHash;
 use txn::Transaction;
 
-/// The keys, their versions and the revision of a cluster.
+/// The replicated state of a cluster: the keys with their history, the leases, the users and the quotas.
 #[derive(Debug)]
 pub struct Store {
     format: Format,
-    /// The last whole revision. The versions of a paused transaction have the next one.
+    /// The last complete revision. The versions that a paused command has written so far have the next revision.
     revision: Revision,
-    /// Deleted keys stay until their delete is trimmed.
+    /// The newest version of each key. A deleted key keeps its tombstone here until trimming frees it.
     newest: Table<Version>,
+    /// The replaced versions of each key that has any.
     older: Table<Older>,
-    /// It is missing while a recovering store [defers](Store::defer_order) it.
+    /// The newest versions in key order. Unset while a recovering store [defers](Store::defer_order) building the index.
     order: OnceCell<Order>,
     sorting: RefCell<Option<Sorting>>,
-    /// The order was needed or given up since the store was emptied.
+    /// True if the sorted index must no longer be deferred, because it was needed or already deferred once since the store was cleared.
     keeps_order: bool,
     page_counts: RefCell<PageCounts>,
-    /// In ascending order of their revisions. All from `first_event` on are here.
+    /// Every put and delete in revision order. The queue is complete from `first_event` on.
     events: Queue<Version, EventIndex>,
     retention: Retention,
     deletes: Deletes,
@@ -148,33 +144,33 @@ pub struct Store {
     /// The revision of the last put.
     last_put: Revision,
     paused: Option<Paused>,
-    /// See [`work`](Store::work).
+    /// Counts the work done, which decides when commands and reads pause. See [`work`](Store::work).
     work: Meter,
-    /// The store holds only a part of a snapshot.
+    /// True while a snapshot is being loaded, and the store holds only a part of it.
     is_loading: bool,
-    /// See [`is_damaged`](Store::is_damaged).
+    /// Set when a version's checksum does not match. See [`is_damaged`](Store::is_damaged).
     is_damaged: Cell<bool>,
-    /// The size of the keys that have a value, and of their values.
+    /// The number and the total size of the live keys.
     sizes: Sizes,
-    /// `None` unless changes are published.
+    /// The new versions that the workers' shards have yet to receive. `None` if the store does not publish changes.
     changes: Option<Changes>,
     counts: Counts,
 }
 
-/// The operations that this process has applied, including those of a replayed log.
+/// Counts the operations that this process has applied, including those replayed from the log.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Counts {
-    /// The puts, alone or in transactions.
+    /// The number of puts, alone or in transactions.
     pub puts: u64,
-    /// The deletes of a key or a range, alone or in transactions.
+    /// The number of deletes of a key or a range, alone or in transactions.
     pub deletes: u64,
-    /// The transactions with more than one compare or operation.
+    /// The number of transactions with more than one compare or operation.
     pub txns: u64,
-    /// The versions that were freed after a compaction.
+    /// The number of versions that were freed after a compaction.
     pub freed_versions: u64,
 }
 
-/// A command that is partly applied.
+/// A command that used up its work budget and is only partly applied.
 #[derive(Debug)]
 enum Paused {
     Txn(Box<Transaction>),
@@ -182,30 +178,29 @@ enum Paused {
     Quota(Box<NewQuota>),
 }
 
-/// The result of a command.
+/// The outcome of applying a command.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Applied {
-    /// The revision of the store afterwards. If the command changed anything, it is that of the
-    /// change.
+    /// The revision of the store after the command. If the command changed any key, this is the revision of that change.
     pub revision: Revision,
-    /// The effect, or the reason why there was none.
+    /// The effect of the command, or the reason why it was rejected.
     pub result: Result<Effect, StoreError>,
 }
 
-/// The effect of a command.
+/// The effect of a command that was applied successfully.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Effect {
-    /// It changed a key or a lease.
+    /// The command changed a key, a lease or a quota.
     Changed,
-    /// It changed no key: it deleted a missing one, revoked a lease without keys, or was no write.
+    /// The command changed no key. For example, it deleted a missing key, revoked a lease without keys, or was not a write.
     Unchanged,
-    /// It was a transaction, with this response.
+    /// The command was a transaction, with this response.
     Txn(Box<TxnResponse>),
-    /// It created the lease with this id.
+    /// The command created the lease with this id.
     Granted(i64),
 }
 
-/// The reason why a request is refused. The texts are etcd's, because clients compare them.
+/// The reason why the store rejects a request. The messages match etcd's, because clients compare them.
 #[derive(
     Clone, Debug, Error, IntoStaticStr, PartialEq, Eq, strum::EnumCount, strum::EnumMessage,
 )]
@@ -267,9 +262,9 @@ pub enum StoreError {
 }
 
 impl Store {
-    /// Creates an empty store. `hash_seed` determines where keys lie in memory. With
-    /// `publishes_changes`, it collects its changes for copies. `steps` is the number of versions
-    /// that it frees at once.
+    /// Creates an empty store.
+    ///
+    /// `hash_seed` seeds the hash tables, and affects only the memory layout. If `publishes_changes` is true, the store collects new versions for the workers' shards. `steps` is the number of events that one call of [`trim`](Store::trim) visits when there are no writes.
     #[must_use]
     pub fn new(hash_seed: u64, publishes_changes: bool, steps: usize) -> Store {
         Store {
@@ -297,25 +292,24 @@ impl Store {
         }
     }
 
-    /// Returns the new store with another size of its summary of deletes. A short simulation can fill a small one.
+    /// Sets the capacity of a new store's summary of deletes. The simulator uses a small one, so that short runs fill it.
     #[must_use]
     pub fn summarizing(self, max_ranges: usize) -> Store {
         Store { deletes: Deletes::new(max_ranges, self.deletes.floor), ..self }
     }
 
-    /// Applies a command of the log without a pause.
+    /// Applies a log command to completion, without pausing.
     pub fn apply(&mut self, command: &Command) -> Applied {
         self.begin(command.clone(), true, u64::MAX).expect("the work is not limited")
     }
 
-    /// Applies a command whose result is not needed, and frees what it has compacted.
+    /// Applies a command whose result is not needed, and then frees all compacted history.
     pub fn replay(&mut self, command: Command) {
         self.begin(command, false, u64::MAX);
         while self.trim() {}
     }
 
-    /// Applies a command until the store's [work](Store::work) reaches `until`. Returns `None` if
-    /// it must be [resumed](Store::resume). Unless it `responds`, a transaction's response is empty.
+    /// Applies a command until the store's [work](Store::work) reaches `until`. Returns `None` if the command paused and must be [resumed](Store::resume). If `responds` is false, no response is built for a transaction.
     ///
     /// # Panics
     /// When another command is paused.
@@ -327,16 +321,19 @@ impl Store {
         assert!(self.paused.is_none(), "commands are applied one after another");
         let next = self.next_revision();
         let work = self.work();
+
         if self.auth.is_enabled()
             && let Err(refusal) = self.check_rights(&command)
         {
             return Some(self.refuse(refusal));
         }
+
         let (user, command) = match command {
             Command::By(user, command) => (Some(user), *command),
             command => (None, command),
         };
         self.leases.claims.yield_to(&command);
+
         let result = match command {
             Command::Delete { key } => Ok(self.apply_delete(&key, next)),
             Command::Txn(request) => match self.begin_txn(*request, responds) {
@@ -347,13 +344,13 @@ impl Store {
             Command::Quota(quota) => return self.begin_quota(quota, until),
             Command::Claim(claim) => return Some(self.claim(&claim)),
             Command::Withdraw(withdrawal) => return Some(self.withdraw(*withdrawal)),
-            // Only the leader's own compaction has no user.
+            // A compaction without a user is the leader's automatic one. A client's request also erases the names of deleted keys.
             Command::Compact(revision) if user.is_none() => self.compact(revision),
             Command::Compact(revision) => self.compact_on_request(revision),
             Command::Set { .. } | Command::SetBy { .. } => unreachable!("a put has returned above"),
             Command::By(..) => unreachable!("a command has one user"),
             Command::Batch(_) => Ok(Effect::Unchanged),
-            // A faulty peer may have logged it.
+            // Formats before `GUARDED` have no users, but a faulty peer may have logged the change.
             Command::Auth(_) if self.format < Format::GUARDED => Ok(Effect::Unchanged),
             Command::Auth(change) => self.auth.apply(*change).map_err(Into::into).map(|visits| {
                 self.work.charge(visits);
@@ -364,11 +361,15 @@ impl Store {
                 Ok(Effect::Unchanged)
             }
         };
-        self.work.charge(usize::from(self.work() == work));
+
+        // Charge every command at least one unit, so that a long run of trivial commands also pauses.
+        if self.work() == work {
+        self.work.charge(1);
+        }
         Some(self.finish(result))
     }
 
-    /// Does the same for the next command of a batch. It copies a put straight from the batch to its version.
+    /// Like [`begin`](Store::begin), for the next command of an encoded batch. A plain put is not decoded, but copied directly from the batch into its new version.
     ///
     /// # Panics
     /// When another command is paused, or the next one is missing or malformed.
@@ -386,7 +387,7 @@ impl Store {
         }
     }
 
-    /// Continues the paused command, as [`begin`](Store::begin) does.
+    /// Continues the paused command until the work meter reaches `until`. Returns `None` if it paused again.
     ///
     /// # Panics
     /// When no command is paused.
@@ -404,13 +405,13 @@ impl Store {
         self.paused.is_some()
     }
 
-    /// Returns the work of all commands and reads so far. A unit is a key, or 512 copied bytes.
+    /// Returns the total work of all commands and reads so far. One unit is one visited key, or 512 copied bytes.
     #[must_use]
     pub fn work(&self) -> u64 {
         self.work.total()
     }
 
-    /// Returns the numbers for the metrics.
+    /// Returns the operation counters for the metrics.
     #[must_use]
     pub fn counts(&self) -> Counts {
         self.counts
@@ -421,7 +422,7 @@ impl Store {
         request: TxnRequest,
         responds: bool,
     ) -> Result<Transaction, StoreError> {
-        // A faulty peer may have logged it.
+        // Validate again: a faulty peer may have logged the transaction without checking it.
         self.work.charge(1 + check_txn(&request, TxnLimits::of(self.format))?);
         if self.format < Format::PUT_THEN_DELETE && deletes_own_put(&request) {
             return Err(StoreError::DuplicateKey);
@@ -432,6 +433,7 @@ impl Store {
         {
             return Err(StoreError::LongKey(longest));
         }
+
         for operations in request.success.chunks(PREFETCH_KEYS).filter(|chunk| chunk.len() > 1) {
             self.prefetch_writes(operations.iter().filter_map(txn::put_key));
         }
@@ -440,14 +442,17 @@ impl Store {
             self.need_order();
         }
 
-        // A put or a delete with options is logged as a transaction, too.
+        // A single put or delete with options is also logged as a transaction. Do not count it as one in the metrics.
         let parts = request.compare.len() + request.success.len() + request.failure.len();
-        self.counts.txns += u64::from(parts > 1);
+        if parts > 1 {
+        self.counts.txns += 1;
+        }
 
         Ok(Transaction::new(request, responds, self))
     }
 
     fn continue_txn(&mut self, mut txn: Transaction, until: u64) -> Option<Applied> {
+        // If the sorted index is being built, the transaction waits until that is done.
         let result = if self.sort(until) { txn.advance(self, until).transpose() } else { None };
         let Some(result) = result else {
             self.paused = Some(Paused::Txn(Box::new(txn)));
@@ -460,7 +465,7 @@ impl Store {
         Some(self.finish(effect))
     }
 
-    /// Applies a put that is a command of its own, if its user and its quotas allow it.
+    /// Applies a put that is logged as a command of its own, if the user's permissions and the quotas allow it.
     fn set(&mut self, user: UserId, hash: KeyHash, key: &[u8], value: &[u8]) -> Applied {
         assert!(self.paused.is_none(), "commands are applied one after another");
         if self.auth.is_enabled()
@@ -483,7 +488,11 @@ impl Store {
         self.finish(Err(refusal.into()))
     }
 
+    /// Completes a command: samples the size of the history, and returns the outcome with the current revision.
     fn finish(&mut self, result: Result<Effect, StoreError>) -> Applied {
+        debug_assert!(self.paused.is_none(), "a paused command cannot finish");
+
+        // The first format has no history, so every revision is compacted at once.
         if self.format == Format::FIRST {
             self.retention.compacted = self.revision;
         }
@@ -502,13 +511,12 @@ impl Store {
         } else if self.format > Format::FIRST {
             return Effect::Unchanged;
         }
-        // The first release also counts the delete of a missing key.
+        // In the first format, deleting a missing key also takes a revision.
         self.revision = next;
         Effect::Changed
     }
 
-    /// Changes to a later format. The first one has no history: some members know the last changes,
-    /// and others know only the keys. So the history begins with a new revision.
+    /// Switches to a later format. The first format does not replicate history: members that replayed the log have the recent changes, while members that loaded a snapshot have only the keys. When leaving it, the history therefore starts at a new revision, which is the same on all members.
     fn upgrade(&mut self, format: Format) {
         if self.format == Format::FIRST && format > Format::FIRST {
             let is_new = self.revision == Revision(0);
@@ -519,19 +527,18 @@ impl Store {
         self.format = self.format.max(format);
     }
 
-    /// Returns the newest version of a key that has a value.
+    /// Returns the current version of `key`, or `None` if the key does not exist.
     #[must_use]
     pub fn get(&self, key: &[u8]) -> Option<&Version> {
         self.get_at(key, self.revision)
     }
 
-    /// Returns the version of a key at a revision, if it had a value then. `newest` is its newest
-    /// version.
+    /// Returns the version that a key had at `revision`, or `None` if the key did not exist then. `newest` must be the key's newest version.
     fn at<'a>(&'a self, newest: &'a Version, revision: Revision) -> Option<&'a Version> {
         self.older.at(newest, revision)
     }
 
-    /// Forgets what was overwritten before `revision`. That revision stays readable.
+    /// Makes the revisions before `revision` unreadable. Their memory is freed later, by `trim`.
     fn compact(&mut self, revision: Revision) -> Result<Effect, StoreError> {
         if revision <= self.retention.compacted {
             return Err(StoreError::Compacted);
@@ -543,18 +550,18 @@ impl Store {
         Ok(Effect::Unchanged)
     }
 
-    /// Compacts for a client. That also erases the names of deleted keys, and ends the watches that it passes, as in etcd.
+    /// Compacts at a client's request. Unlike an automatic compaction, this also erases the names of deleted keys, so that watches from before `revision` are cancelled as in etcd.
     fn compact_on_request(&mut self, revision: Revision) -> Result<Effect, StoreError> {
         let result = self.compact(revision);
 
-        // The first change has revision 2, so a request for an earlier one concerns no key.
+        // The first write has revision 2, so there are no names to erase before it.
         if (Revision(2)..=self.compacted()).contains(&revision) {
             self.erase_names(revision);
         }
         result
     }
 
-    /// Removes everything. Open views end, and a paused command is discarded.
+    /// Removes all contents, and returns them to be freed incrementally. Open views are cancelled, and a paused command is discarded.
     pub fn clear(&mut self) -> Garbage {
         self.sizes = Sizes::default();
         let unread = self.retention.clear(self.events.len());
@@ -566,6 +573,7 @@ impl Store {
         self.is_damaged.set(false);
         self.keeps_order = false;
         self.page_counts.take();
+
         let order = std::mem::replace(&mut self.order, Order::default().into());
         Garbage {
             older: self.older.take_slots(),
@@ -584,7 +592,7 @@ impl Store {
         &self.auth
     }
 
-    /// Returns the format that all members know.
+    /// Returns the log format that is in effect, which all members support.
     #[must_use]
     pub fn format(&self) -> Format {
         self.format
@@ -602,46 +610,45 @@ impl Store {
         self.retention.compacted
     }
 
-    /// Returns the same with the format, or `None` in the first format, which has no history.
+    /// Returns the format and the first readable revision, or `None` in the first format, which has no history.
     #[must_use]
     pub fn history_start(&self) -> Option<HistoryStart> {
         (self.format > Format::FIRST)
             .then_some(HistoryStart { format: self.format, revision: self.retention.compacted })
     }
 
-    /// Returns the number of keys that have a value.
+    /// Returns the number of keys that currently exist.
     #[must_use]
     pub fn len(&self) -> usize {
         self.sizes.count
     }
 
-    /// Returns at least the number of versions that a snapshot has.
+    /// Returns an upper bound on the number of versions in a snapshot taken now.
     #[must_use]
     pub fn max_versions(&self) -> usize {
         self.events.len() + if self.retention.compacted > Revision(1) { self.len() } else { 0 }
     }
 
-    /// Returns whether no key has a value.
+    /// Returns whether no key currently exists.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Returns the hash of all keys with a value. Reads every byte.
+    /// Returns the hash of all live keys and their values. It reads every byte, so it is slow.
     #[must_use]
     pub fn state_hash(&self) -> StateHash {
         self.newest.state_hash()
     }
 
-    /// Returns the hash of some keys at the last whole revision. The simulator compares shards with it.
+    /// Returns the hash of the keys selected by `is_wanted`, at the last complete revision. The simulator uses it to compare the workers' shards with the store.
     #[must_use]
     pub fn state_hash_of(&self, is_wanted: impl Fn(&[u8]) -> bool) -> StateHash {
         let wanted = self.order().range(&[], None).filter(|newest| is_wanted(newest.key()));
         wanted.filter_map(|newest| self.at(newest, self.revision)).map(Version::state_hash).sum()
     }
 
-    /// Returns the hash of the leases, the users, the quotas and all versions since the compacted revision, without the
-    /// deletes at that revision: a member may [forget](Store::forget_deletes) those.
+    /// Returns the hash of the leases, the users, the quotas and all versions since the compacted revision. Deletes at the compacted revision itself are excluded, because a member may have [discarded](Store::forget_deletes) them.
     #[must_use]
     pub fn history_hash(&self) -> StateHash {
         let start = self.history_start();

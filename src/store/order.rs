@@ -1,14 +1,14 @@
-//! Keeps the newest versions in the order of their keys, in chunks that know how many have a value.
+//! The sorted index: keeps the newest version of every key in key order, for range reads and counts.
+//!
+//! The versions are stored in chunks of a few hundred, each with its number of live (not deleted) keys:
 //!
 //! ```text
-//!   ""  -> [ a  b  d  f ]  4 live        A count passes a chunk in one step, and a whole run of
-//!   "g" -> [ g  h  k ]     2 live        chunks too (`sections`).
+//!   ""  -> [ a  b  d  f ]  4 live        A count adds up a whole chunk in one step, and a
+//!   "g" -> [ g  h  k ]     2 live        whole run of chunks (a section) too.
 //!   "m" -> [ m  q  z ]     3 live
 //! ```
 //!
-//! A deleted key stays until its delete is compacted, because earlier revisions still have it. A chunk
-//! marks such keys, so that a read of the present passes them without loading them. Chunks with no other
-//! keys are missing from a second index, so that such a read does not visit them at all.
+//! A deleted key keeps its tombstone in the index until the delete is compacted, because reads at earlier revisions must still find the key. Each chunk flags its tombstones, so that a read at the current revision skips them without loading them. A second map lists only the chunks with live keys, so that such a read skips chunks of tombstones entirely.
 
 mod chunk;
 mod sections;
@@ -26,17 +26,17 @@ use crate::types::Revision;
 use chunk::Chunk;
 use sections::Section;
 
-/// The most keys in a chunk. Inserting a key moves half of them on average.
+/// The maximum number of keys in a chunk. An insert moves half of them on average.
 const MAX_CHUNK_KEYS: usize = 256;
-/// The most keys in a chunk that was merged from two. It is far from the next split.
+/// Two adjacent chunks are merged if together they have at most this many keys. The margin keeps the result from being split again soon.
 const MERGED_KEYS: usize = MAX_CHUNK_KEYS / 2;
-/// The number of keys by which the memory of a chunk grows.
+/// The number of keys by which the capacity of a full chunk grows.
 pub(super) const GROWTH_KEYS: usize = 32;
 
-/// A key. Short ones need no allocation.
+/// An owned key that is stored inline if it is short.
 pub(super) type Key = SmallVec<u8, 16>;
 
-/// The chunk and position at which a key was last seen. It may have moved since.
+/// The chunk number and the position at which a key was last found in the sorted index. The key may have moved since, so the hint must be verified.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Place(u32);
 
@@ -46,22 +46,22 @@ impl Place {
     }
 }
 
-/// The newest versions of all keys, in the order of the keys.
+/// The newest version of every key, including tombstones, in key order.
 #[derive(Debug)]
 pub(super) struct Order {
-    /// The number of each chunk, by a lower bound of its keys. The first bound is the empty key.
+    /// Maps a lower bound of each chunk's keys to the chunk's number. The first bound is the empty key.
     bounds: BTreeMap<Key, usize>,
-    /// The same for the chunks in which a key has a value.
+    /// The subset of `bounds` for the chunks that have at least one live key.
     live_bounds: BTreeMap<Key, usize>,
-    /// No key of the other chunks has had a value from this revision on.
+    /// From this revision on, the chunks missing from `live_bounds` have had no live key. Reads at earlier revisions must use `bounds`.
     emptied_at: Revision,
     chunks: Slab<Chunk>,
-    /// The number of each section, by the bound of its first chunk.
+    /// Maps the bound of each section's first chunk to the section's number. A section is a run of adjacent chunks.
     section_bounds: BTreeMap<Key, usize>,
     sections: Slab<Section>,
-    /// The chunk that took the last new key.
+    /// The number of the chunk that received the last insert.
     last_filled: usize,
-    /// See [`scatter`](Order::scatter).
+    /// Measures how randomly the recent inserts were spread over the chunks. See [`scatter`](Order::scatter).
     scatter: usize,
 }
 
@@ -85,13 +85,12 @@ impl Default for Order {
 }
 
 impl Order {
-    /// Returns by how many the recent new keys that went to another chunk than the key before outnumber those
-    /// that did not. An insert into another chunk misses the cache many times.
+    /// Returns a score for how scattered the recent inserts were. It rises by one when a key goes to a different chunk than the previous key, and falls by one otherwise. Scattered inserts cause many cache misses, so a high score means that one bulk sort would be faster.
     pub(super) fn scatter(&self) -> usize {
         self.scatter
     }
 
-    /// Adds the first version of a key.
+    /// Inserts the version of a key that is not in the index yet.
     pub(super) fn insert(&mut self, version: Version) {
         let (bound, last) = self.bounds.last_key_value().expect("there is a last chunk");
         let is_last = **bound <= *version.key();
@@ -102,7 +101,7 @@ impl Order {
         self.scatter = if is_near { self.scatter.saturating_sub(1) } else { self.scatter + 1 };
 
         let chunk = &mut self.chunks[number];
-        // A snapshot has its keys in ascending order.
+        // A snapshot has its keys in ascending order, so appending is common and needs no search.
         let position = match chunk.versions.last() {
             Some(last) if is_last && last.key() < version.key() => {
                 chunk.hints = Hints::default();
@@ -113,21 +112,26 @@ impl Order {
         if chunk.versions.len() == chunk.versions.capacity() {
             chunk.versions.reserve_exact(GROWTH_KEYS);
         }
+
         chunk.counted_from = chunk.counted_from.max(version.revision());
         chunk.put_at = chunk.put_at.max(version.revision());
+        // A chunk without live keys is missing from `live_bounds`, and may have to be added below.
         let in_dead_chunk = (chunk.live == 0).then(|| version.clone());
         chunk.versions.insert(position, version);
         chunk.live += added;
+
         let section = &mut self.sections[chunk.section];
         section.keys += 1;
         section.live += added;
         section.counted_from = section.counted_from.max(chunk.counted_from);
+
         if position < chunk.deleted.len() {
             chunk.deleted.insert(position, false);
         }
         if is_deleted {
             chunk.mark(position, true);
         }
+
         if chunk.versions.len() > MAX_CHUNK_KEYS {
             let is_appended = is_last && position + 1 == chunk.versions.len();
             let (bound, upper) = chunk.split(is_appended);
@@ -142,8 +146,7 @@ impl Order {
         }
     }
 
-    /// Adds keys that are sorted, and later than all others. Each version comes with whether it is deleted, and none
-    /// is later than `revision`, so few of them are loaded.
+    /// Appends sorted versions whose keys are greater than all keys in the index. The caller supplies each version's tombstone flag and an upper bound `revision` on their revisions, so that the versions need not be loaded from memory.
     pub(super) fn append(
         &mut self,
         versions: impl Iterator<Item = (Version, bool)>,
@@ -165,13 +168,13 @@ impl Order {
         }
     }
 
-    /// Replaces the version of a key, and returns its place. Passing that for the next replacement spares
-    /// the search.
+    /// Replaces `old` with a new version of the same key, and returns the key's position. Passing that position as `seen` to the next replacement avoids the search.
     pub(super) fn replace(&mut self, old: &Version, version: Version, seen: Place) -> Place {
         let was_live = !old.is_deleted();
         let is_live = !version.is_deleted();
         let (number, position) = self.find(old, seen);
         let chunk = &mut self.chunks[number];
+
         if !(is_live && was_live) {
             chunk.counted_from = chunk.counted_from.max(version.revision());
             chunk.mark(position, !is_live);
@@ -182,15 +185,17 @@ impl Order {
             section.live = changed(section.live);
             section.counted_from = section.counted_from.max(chunk.counted_from);
         }
+
         chunk.put_at = chunk.put_at.max(version.revision());
         chunk.versions[position] = version;
+        // Update `live_bounds` if the chunk has lost its last live key or gained its first.
         if chunk.live <= usize::from(!was_live) {
             self.reindex(old.key());
         }
         Place((number * MAX_CHUNK_KEYS + position) as u32)
     }
 
-    /// Adds the chunk of a key to `live_bounds`, or removes it.
+    /// Adds the chunk containing `key` to `live_bounds` if it has live keys, and removes it otherwise.
     fn reindex(&mut self, key: &[u8]) {
         let (bound, number) = self.chunk_of(key);
         let bound = bound.clone();
@@ -203,7 +208,7 @@ impl Order {
         }
     }
 
-    /// Asks for the memory that a replacement at this place writes, without waiting for it.
+    /// Prefetches the chunk entry that replacing the key at this position will write.
     pub(super) fn prefetch(&self, place: Place) {
         if let Some(position) = self.at(place) {
             prefetch::line(position);
@@ -215,20 +220,22 @@ impl Order {
         self.chunks.get(number)?.versions.get(position)
     }
 
-    /// Returns the number of a version's chunk, and its position there.
+    /// Returns the number of the chunk that holds `version`, and its position in that chunk. Tries the hint first.
     fn find(&self, version: &Version, seen: Place) -> (usize, usize) {
         let (number, position) = seen.parts();
         if self.at(seen).is_some_and(|other| other.is(version)) {
             return (number, position);
         }
         let (_, number) = self.chunk_of(version.key());
-        // Comparing keys would load versions from all over the memory.
+        // Scan for the pointer instead of a binary search by key, because loading each key would miss the cache.
         let position = self.chunks[number].versions.iter().position(|other| other.is(version));
         (number, position.expect("the key is in the store"))
     }
 
-    /// Replaces versions that have a value, in the order of their keys, with their deletes.
+    /// Replaces the live versions `olds`, which must be in key order, with the corresponding tombstones in `deletes`.
     pub(super) fn delete_all(&mut self, olds: &[Version], deletes: Vec<Version>) {
+        debug_assert_eq!(olds.len(), deletes.len(), "each version needs one tombstone");
+
         let mut pairs = olds.iter().zip(deletes).peekable();
         while let Some(&(first, _)) = pairs.peek() {
             let (_, number) = self.chunk_of(first.key());
@@ -253,28 +260,31 @@ impl Order {
         }
     }
 
-    /// Removes a key that has no value.
+    /// Removes a key whose newest version is a tombstone.
     pub(super) fn remove(&mut self, key: &[u8]) {
         let (_, number) = self.chunk_of(key);
         let chunk = &mut self.chunks[number];
         self.sections[chunk.section].keys -= 1;
         let position = chunk.position(key).expect("the key is in the store");
+
+        debug_assert_eq!(chunk.deleted.get(position), Some(&true), "only tombstones are removed");
         chunk.versions.remove(position);
         chunk.deleted.remove(position);
         chunk.hints = Hints::default();
+
         if chunk.live == chunk.versions.len() {
             chunk.deleted = Vec::new();
         }
         if chunk.versions.capacity() > 4 * chunk.versions.len() + GROWTH_KEYS {
             chunk.versions.shrink_to_fit();
         }
+
         if chunk.versions.len() <= MERGED_KEYS / 2 {
             self.merge_around(key);
         }
     }
 
-    /// Merges the chunk of a key with a neighbour, if they are small. Each survivor of a queue would otherwise keep a
-    /// chunk, which takes several times its memory and slows every count down.
+    /// Merges the chunk containing `key` with an adjacent chunk, if both are small. Without this, a queue workload that deletes most keys would leave each remaining key in a chunk of its own, which multiplies its memory and slows down every count.
     fn merge_around(&mut self, key: &[u8]) {
         let mut downwards =
             self.bounds.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).rev();
@@ -300,7 +310,7 @@ impl Order {
         self.limit_section(key);
     }
 
-    /// Returns the versions of the keys from `start` on that are before `end`, if there is one.
+    /// Returns the newest version of each key in `start..end`, including tombstones. An `end` of `None` means no upper bound.
     pub(super) fn range<'a>(
         &'a self,
         start: &'a [u8],
@@ -309,8 +319,7 @@ impl Order {
         self.range_at(start, end, Revision(0))
     }
 
-    /// Returns the same, without most keys that have had no value since `revision`. The last key of
-    /// each visited chunk is there, so that a reader can pause among millions of deleted keys.
+    /// Like [`range`](Order::range), but skips most keys that were deleted at or before `revision`. The last key of each visited chunk is always returned, so that a reader can pause while it skips millions of tombstones.
     pub(super) fn range_at<'a>(
         &'a self,
         start: &'a [u8],
@@ -320,7 +329,7 @@ impl Order {
         self.range_put_from(start, end, revision, Revision(0))
     }
 
-    /// Returns the same, also without most keys that were last put before revision `from`.
+    /// Like [`range_at`](Order::range_at), but also skips most keys that were last put before revision `from`.
     pub(super) fn range_put_from<'a>(
         &'a self,
         start: &'a [u8],
@@ -331,7 +340,7 @@ impl Order {
         self.range_skipping(start, end, revision, move |chunk| chunk.put_at < from)
     }
 
-    /// Returns the versions of a range, without most keys that were neither put nor deleted from revision `from` on.
+    /// Returns the newest versions in a range, but skips most keys that have not been put or deleted since revision `from`.
     pub(super) fn range_changed_from<'a>(
         &'a self,
         start: &'a [u8],
@@ -343,7 +352,7 @@ impl Order {
         })
     }
 
-    /// Returns the same as [`range_at`](Order::range_at), but only the last key of each chunk that `is_skipped`.
+    /// Like [`range_at`](Order::range_at), but returns only the last key of each chunk for which `is_skipped` is true.
     fn range_skipping<'a>(
         &'a self,
         start: &'a [u8],
@@ -357,7 +366,7 @@ impl Order {
             #[cfg(test)]
             super::steps::count(1);
 
-            // Only the first chunk may have earlier keys, and only the last one later keys.
+            // Only the first chunk can have keys before `start`, and only the last chunk keys at or after `end`.
             let first = if number == 0 { chunk.first_from(start) } else { 0 };
             let after = match end {
                 Some(end) if chunks.peek().is_none() => chunk.first_near(first, end),
@@ -369,7 +378,7 @@ impl Order {
         std::iter::from_fn(next_part).flatten()
     }
 
-    /// Returns the same as [`range_at`](Order::range_at), from the last key to the first.
+    /// Like [`range_at`](Order::range_at), but in descending key order.
     pub(super) fn range_backwards<'a>(
         &'a self,
         start: &'a [u8],
@@ -383,14 +392,13 @@ impl Order {
         })
     }
 
-    /// Frees a chunk of an order that is no longer used. Returns false if none is left.
+    /// Frees one chunk of a discarded index. Returns false if none is left.
     pub(super) fn free_some(&mut self) -> bool {
         self.live_bounds.pop_first();
         self.bounds.pop_first().map(|(_, number)| self.chunks.remove(number)).is_some()
     }
 
-    /// Returns the chunks that have or would have the keys from `start` on, and before `end`. It may omit
-    /// those in which no key has a value at `revision`.
+    /// Returns the chunks that overlap `start..end`, each with its lower bound. Chunks without a live key at `revision` may be omitted.
     fn chunks_of<'a>(
         &'a self,
         start: &[u8],
@@ -404,7 +412,7 @@ impl Order {
         bounds.map(|(bound, number)| (bound, &self.chunks[*number]))
     }
 
-    /// Returns the bound and the number of the chunk that has or would have a key.
+    /// Returns the lower bound and the number of the chunk to which `key` belongs, whether the key exists or not.
     fn chunk_of(&self, key: &[u8]) -> (&Key, usize) {
         let upto = (Bound::Unbounded, Bound::Included(key));
         let last = self.bounds.range::<[u8], _>(upto).next_back();
@@ -447,7 +455,7 @@ mod tests {
     #[test]
     fn keys_in_descending_order_share_chunks() {
         let mut order = Order::default();
-        // The first chunk is full when the others come.
+        // Fill the first chunk before the descending keys are inserted.
         let first = 0..MAX_CHUNK_KEYS as u16;
         for number in first.chain((1_000..10_000).rev()) {
             order.insert(version(&number.to_be_bytes(), true));
@@ -471,7 +479,7 @@ mod tests {
             |order: &Order| order.range_at(b"", None, Revision(2)).filter(|it| is_live(it)).count();
         order.replace(&deletes[700], olds[700].clone(), Place::default());
         assert_eq!(live(&order), 1);
-        // This splits a full chunk of deleted keys.
+        // This insert splits a full chunk that holds only tombstones.
         order.insert(version(&[0, 9, 9], true));
         order.insert(version(&[9], true));
         assert_eq!((live(&order), order.live_bounds.len()), (3, 3));
@@ -482,7 +490,7 @@ mod tests {
     #[test]
     fn survivors_share_chunks_and_are_counted_at_each_revision() {
         const KEYS: u32 = 1 << 14;
-        // Each step is odd, and so visits all keys: ascending, descending, and scattered.
+        // Each step is odd, so its multiples cover all keys: in ascending, descending and scattered order.
         for step in [1, KEYS - 1, 7_919] {
             let mut order = Order::default();
             let olds = Vec::from_iter((0..KEYS).map(|number| version(&number.to_be_bytes(), true)));

@@ -1,24 +1,24 @@
-//! Records the user that has taken each lease, so that one user's leases can be limited, and root can see whose they are.
+//! Records which user requested each lease, so that the leases per user can be limited, and root can see who owns a lease.
 //!
-//! The name grants no right and restricts none. It outlives its user.
+//! Ownership neither grants nor restricts any permission. The recorded name is kept even after the user is deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::types::{Owner, OwnerPart};
 
-/// The memory of an owned lease in both indexes, and in the view of a snapshot.
+/// The memory of one owned lease: its entries in both maps, and the copy that a running snapshot holds.
 const OWNED_BYTES: usize = 64;
-/// The memory of an owner with its longest name.
+/// The memory of one owner, assuming the longest allowed name.
 const OWNER_BYTES: usize = 768;
-/// The most leases in a part of a snapshot.
+/// The maximum number of leases in one snapshot part.
 const PART_LEASES: usize = 4 << 10;
 
 /// The owners of the leases that were granted under access control.
 #[derive(Debug, Default)]
 pub(super) struct Owners {
     by_lease: BTreeMap<i64, Arc<str>>,
-    /// No set is empty.
+    /// The lease ids of each owner. An owner without leases is removed.
     by_name: BTreeMap<Arc<str>, BTreeSet<i64>>,
 }
 
@@ -53,13 +53,13 @@ impl Owners {
         self.by_lease.len() * OWNED_BYTES + self.by_name.len() * OWNER_BYTES
     }
 
-    /// Frees a part of removed owners. Returns false if nothing was left.
+    /// Frees the entry of one lease, after the store was cleared. Returns false if nothing was left.
     pub(super) fn free_one(&mut self) -> bool {
         let last = self.by_lease.last_key_value().map(|(id, _)| *id);
         last.inspect(|id| self.remove(*id)).is_some()
     }
 
-    /// Returns the parts of a snapshot.
+    /// Splits the owners into parts for a snapshot.
     pub(super) fn parts(&self) -> Vec<OwnerPart> {
         let mut parts = Vec::new();
         let mut room = 0;

@@ -1,10 +1,8 @@
-//! Remembers for the running lists how many keys followed their last pages.
+//! Caches how many keys remain after the last page of each paginated list, so that the next page need not count them again.
 //!
-//! The keys of a revision never change, so such a count stays true until a snapshot replaces the store. A
-//! later page may start anywhere: a client that rotates among the members reads only some pages from this one.
+//! The keys at a given revision never change, so a cached count stays valid until a snapshot replaces the store. The next request may start at any key, because a client that rotates among the members reads only some pages from this one.
 //!
-//! A list replaces its count with each page, so a fast list displaces no other. Most reads with a limit have no
-//! second page, so the counts of first pages have a budget of their own.
+//! Each page replaces the previous count of its list, so a fast list does not evict the counts of other lists. Most reads with a limit never request a second page, so the counts of first pages have a separate memory budget.
 
 use std::collections::BTreeMap;
 use std::mem::size_of;
@@ -12,28 +10,28 @@ use std::mem::size_of;
 use super::order::Key;
 use crate::types::Revision;
 
-/// The memory of a generation of counts. That is enough for some thousand lists.
+/// The memory limit of one cache generation. It is enough for a few thousand concurrent lists.
 const GENERATION_BYTES: usize = 512 << 10;
 
-/// The keys that a list has left after a page. The rests of one list are neighbours in this order.
+/// The range of keys that a paginated list has yet to read. The field order makes the remainders of one list sort next to each other.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Rest {
     pub(super) revision: Revision,
     pub(super) goal: Goal,
-    /// The bound of the rest that moves with each page.
+    /// The bound of the remaining range that advances with each page.
     pub(super) reached: Key,
 }
 
-/// The bound of a list that all its pages have in common.
+/// The bound of a paginated list's range that is the same for all its pages.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Goal {
-    /// The list ascends to this end, if it has one.
+    /// The list is in ascending order, and stops at this end, if it has one.
     End(Option<Key>),
-    /// The list descends to this start.
+    /// The list is in descending order, and stops at this start.
     Start(Key),
 }
 
-/// The counts of first pages and of later ones. Each kind has a young generation and an old one.
+/// A cache of the number of keys that remain in paginated lists. The outer index is 1 for first pages and 0 for later pages. Each has a young and an old generation.
 #[derive(Debug, Default)]
 pub(super) struct PageCounts([[Generation; 2]; 2]);
 
@@ -44,7 +42,7 @@ struct Generation {
 }
 
 impl Rest {
-    /// Returns the start and the end.
+    /// Returns the start and the end of the remaining range.
     pub(super) fn bounds(&self) -> (&[u8], Option<&[u8]>) {
         match &self.goal {
             Goal::End(end) => (&self.reached, end.as_deref()),
@@ -52,14 +50,15 @@ impl Rest {
         }
     }
 
-    /// Returns the range by which two rests of a list differ.
+    /// Returns the range between two remainders of the same list: the keys that only one of them contains.
     pub(super) fn between<'a>(&'a self, other: &'a Rest) -> (&'a [u8], Option<&'a [u8]>) {
+        debug_assert!(self.goal == other.goal, "both remainders must belong to the same list");
         let own = &self.reached[..];
         let other = &other.reached[..];
         (own.min(other), Some(own.max(other)))
     }
 
-    /// Returns whether another rest of the list has all keys of this one.
+    /// Returns whether `other`, a remainder of the same list, contains all keys of this one.
     pub(super) fn is_within(&self, other: &Rest) -> bool {
         match self.goal {
             Goal::End(_) => other.reached <= self.reached,
@@ -74,7 +73,7 @@ impl Rest {
 }
 
 impl PageCounts {
-    /// Returns the nearest rest of the same list on each side, with its count.
+    /// Returns the nearest cached remainders of the same list before and after `rest`, with their counts.
     pub(super) fn around(&self, rest: &Rest) -> [Option<(Rest, usize)>; 2] {
         let all = self.0.as_flattened().iter().map(|generation| &generation.counts);
         let is_of_list = |(other, _): &(&Rest, &usize)| {
@@ -87,7 +86,7 @@ impl PageCounts {
             .map(|nearest| nearest.map(|(rest, count)| (rest.clone(), *count)))
     }
 
-    /// Remembers a count. If the young generation is full, it becomes the old one.
+    /// Caches a count. If the young generation is full, it first replaces the old generation, whose entries are evicted.
     pub(super) fn insert(&mut self, rest: Rest, count: usize, is_first: bool) {
         let [young, old] = &mut self.0[usize::from(is_first)];
         let bytes = rest.memory_bytes();

@@ -1,24 +1,23 @@
-//! Drops history ahead of the log, without changing the outcome of an entry that is yet to be replayed.
+//! Compacts the history early during recovery, when it would not fit into memory, without changing the outcome of any log entry that is yet to be replayed.
 //!
-//! Only a transaction that reads at a named revision depends on the history (`decide`). It fails if that
-//! revision is compacted. A range is also charged for the keys that were deleted since the compaction.
+//! Only a transaction that reads at an explicit revision depends on the history (`decide.rs`). It fails if that revision is compacted. A range read is also charged for the keys that were deleted since the compaction, so dropping those deletes could change whether it is rejected.
 
 use super::{Store, Version};
 use crate::proto::etcdserverpb::TxnRequest;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::types::{Entry, Index, Revision};
 
-/// The history that the entries of a log depend on.
+/// Summarizes the reads at explicit revisions in a log, which limit how far the history may be compacted before the log is replayed.
 #[derive(Debug, Default)]
 pub struct PastReads {
-    /// The reads of an earlier revision than any later read has. Both parts ascend.
+    /// The log index and the revision of each read whose revision is lower than that of all later reads. Both ascend, so the first element after an index has the oldest revision still needed.
     floors: Vec<(Index, Revision)>,
-    /// The last entry that reads a range at a named revision.
+    /// The index of the last entry that reads a range of keys at an explicit revision.
     last_range: Index,
 }
 
 impl PastReads {
-    /// Adds the next entry of the log.
+    /// Records the reads of the next log entry.
     pub fn push(&mut self, entry: &Entry) {
         for command in entry.commands().map_while(Result::ok) {
             command.txn().into_iter().for_each(|txn| self.add(entry.index(), txn));
@@ -46,19 +45,21 @@ impl PastReads {
 }
 
 impl Store {
-    /// Compacts and frees all but about `bytes` of the history, as far as the `reads` after entry `applied`
-    /// allow. A snapshot may be partly loaded. Returns true if there is a compaction, which the caller must log.
+    /// Compacts and frees all but about `bytes` of the history, but keeps what the `reads` in the entries after `applied` need. May be called while a snapshot is partly loaded. Returns true if it compacted; the caller must then log a compaction.
     pub fn drop_history(&mut self, bytes: usize, reads: &PastReads, applied: Index) -> bool {
         let loaded = self.events.back().map_or(self.retention.compacted, Version::revision);
         let floor = reads.floors.get(reads.floors.partition_point(|(index, _)| *index <= applied));
         let mut target = self.revision_keeping(bytes).min(loaded.prev());
         target = floor.map_or(target, |(_, revision)| target.min(*revision));
+
+        // A pending range read is charged for the tombstones since the compaction, so stop before the first delete.
         if reads.last_range > applied {
             let mut dropped = self
                 .events_after(self.retention.compacted)
                 .take_while(|it| it.revision() <= target);
             target = dropped.find(|it| it.is_deleted()).map_or(target, |it| it.revision().prev());
         }
+
         let is_compacted = self.compact(target).is_ok();
         while self.trim() {}
         is_compacted

@@ -1,15 +1,10 @@
-//! Allocates the versions of 1 to 32 KiB, in finer size classes than the allocator has.
+//! A slab allocator for versions of 1 to 32 KiB, with finer size classes than jemalloc.
 //!
-//! The allocator has four sizes between two powers of two, so it rounds a value of 4 KiB and its key up
-//! by a quarter. The pool has sixteen. It cuts slabs of the allocator into slots of one size, fills the
-//! slabs with the lowest numbers first so that the others can empty, and returns an empty slab at once.
+//! jemalloc has four size classes between two powers of two, so it rounds a 4 KiB value and its key up by a quarter. This pool has sixteen. It divides slabs from jemalloc into slots of one size, fills the lowest-numbered slabs first so that the others can drain, and returns an empty slab at once.
 //!
-//! The slabs come from an arena of their own. A store with a history grows with each write. In a shared arena,
-//! it would take the pages that the buffers of the log and the links have just freed, and each of those buffers
-//! would then fault in new pages, one by one.
+//! The slabs come from a dedicated arena. A store that keeps history grows with every write. In a shared arena it would take the pages that the log and network buffers have just freed, and those buffers would then have to fault in new pages one by one.
 //!
-//! Large sizes depend on the allocator's page: 4 KiB on x86-64, and 64 KiB on arm64, whatever the
-//! kernel has. Members may thus count different memory for the same data.
+//! Large allocation sizes depend on jemalloc's page size, which is 4 KiB on x86-64 and 64 KiB on arm64, regardless of the kernel's page size. Members may therefore report different memory usage for the same data.
 #![allow(unsafe_code, reason = "the pool hands out raw memory")]
 #![allow(unexpected_cfgs, reason = "tests/faults/sanitizer/run sets `asan`")]
 
@@ -23,32 +18,32 @@ use nix::libc;
 use slab::Slab;
 use tikv_jemalloc_sys::{MALLOCX_ARENA, MALLOCX_TCACHE_NONE, mallctl, mallocx, nallocx, sdallocx};
 
-/// The pool has the sizes above this one.
+/// Allocations of up to this size bypass the pool.
 const MIN_BYTES: usize = 1 << 10;
-/// The pool has the sizes up to this one.
+/// The largest allocation that the pool serves.
 pub(super) const MAX_BYTES: usize = 32 << 10;
-/// The sizes between two powers of two.
+/// The number of size classes between two powers of two.
 const STEPS: usize = 16;
-/// The least size of a slab.
+/// The minimum size of a slab.
 const SLAB_BYTES: usize = 128 << 10;
-/// The slots of a slab leave at most this fraction of it unused.
+/// At most `1 / UNUSED_SHARE` of a slab is left over after it is divided into slots.
 const UNUSED_SHARE: usize = 32;
-/// The number of slabs from which a class is likely to fill the next one.
+/// A size class with this many slabs will probably fill the next one too, so new slabs are pre-faulted.
 const POPULATED_FROM: usize = 16;
 const MAX_SLOTS: usize = u128::BITS as usize;
 const ALIGN_BYTES: usize = align_of::<u64>();
 const CLASSES: usize = (MAX_BYTES / MIN_BYTES).ilog2() as usize * STEPS;
 const _: () = assert!(SLAB_BYTES / MIN_BYTES <= MAX_SLOTS);
 
-/// Any thread may drop the last clone of a version.
+/// The size classes. Each needs a lock, because any thread may drop the last clone of a version.
 static POOL: [Mutex<Class>; CLASSES] =
     [const { Mutex::new(Class { slabs: Slab::new(), with_room: BTreeSet::new() }) }; CLASSES];
 
-/// The flags that select the arena of the slabs.
+/// The `mallocx` flags that select the pool's dedicated arena, which is created on first use.
 static IN_ARENA: LazyLock<c_int> = LazyLock::new(|| {
     let mut arena: c_uint = 0;
     let mut len = size_of_val(&arena);
-    // SAFETY: the name ends with a zero byte, and this command writes an `unsigned`.
+    // SAFETY: the name is NUL-terminated, and `arenas.create` writes one C `unsigned`, which is the type of `arena`.
     let error = unsafe {
         mallctl(c"arenas.create".as_ptr(), (&raw mut arena).cast(), &raw mut len, null_mut(), 0)
     };
@@ -56,38 +51,40 @@ static IN_ARENA: LazyLock<c_int> = LazyLock::new(|| {
     MALLOCX_ARENA(arena as usize) | MALLOCX_TCACHE_NONE
 });
 
-/// The slabs of one size of slots.
+/// All slabs whose slots have the same size.
 struct Class {
     slabs: Slab<Slots>,
+    /// The numbers of the slabs that have a free slot.
     with_room: BTreeSet<usize>,
 }
 
 struct Slots {
     memory: NonNull<u8>,
     bytes: usize,
-    /// A bit for each slot.
+    /// One bit per slot, which is set if the slot is free.
     free: u128,
 }
 
-// SAFETY: the memory belongs to no thread.
+// SAFETY: a slab owns its memory, which is not tied to the thread that allocated it.
 unsafe impl Send for Slots {}
 
-/// Returns the memory that an allocation of `bytes` takes.
+/// Returns the memory that an allocation of `bytes` occupies, after rounding up to its size class.
 pub(super) fn rounded(bytes: usize) -> usize {
     if bytes > MAX_BYTES {
         return allocated(bytes);
     }
-    // Small sizes are the same with any page, which saves the call.
+    // jemalloc's small size classes do not depend on the page size, so compute the size here and avoid calling `nallocx`.
     let steps = if is_pooled(bytes) { STEPS } else { 4 };
     let mask = (bytes.next_power_of_two() / 2 / steps).max(16) - 1;
     (bytes + mask) & !mask
 }
 
-/// Returns memory for `bytes`, aligned for a `u64`, and the number of its slab.
+/// Allocates `bytes`, aligned for a `u64`. Also returns the number of the slab, which `free` needs.
 pub(super) fn allocate(bytes: usize) -> (NonNull<u8>, u32) {
     if !is_pooled(bytes) {
         return (from_allocator(bytes), 0);
     }
+
     let slot_bytes = rounded(bytes);
     let mut class = class_of(bytes);
     let Class { slabs, with_room } = &mut *class;
@@ -102,34 +99,40 @@ pub(super) fn allocate(bytes: usize) -> (NonNull<u8>, u32) {
         with_room.insert(number);
         number
     });
+
     let slots = &mut slabs[number];
+    debug_assert_ne!(slots.free, 0, "a slab listed as not full has a free slot");
     let slot = slots.free.trailing_zeros() as usize;
     slots.free &= !(1 << slot);
     if slots.free == 0 {
         with_room.remove(&number);
     }
+
     // SAFETY: `free` has bits only for slots within the slab.
     let memory = unsafe { slots.memory.add(slot * slot_bytes) };
     set_poisoned(memory, bytes, false);
     (memory, number.try_into().expect("a class has less than 512 TiB"))
 }
 
-/// Takes memory back.
+/// Frees an allocation, and returns its slab to jemalloc if that is now empty.
 ///
 /// # Safety
 /// [`allocate`] must have returned `memory` and `number` for `bytes`, and nothing may use it any more.
 pub(super) unsafe fn free(memory: NonNull<u8>, number: u32, bytes: usize) {
     if !is_pooled(bytes) {
-        // SAFETY: the caller's condition.
+        // SAFETY: the caller guarantees that `allocate` returned `memory` for this size, so it came from the global allocator with this layout.
         return unsafe { alloc::dealloc(memory.as_ptr(), layout(bytes)) };
     }
+
     let slot_bytes = rounded(bytes);
     let number = number as usize;
     let mut class = class_of(bytes);
     set_poisoned(memory, slot_bytes, true);
+
     let slots = &mut class.slabs[number];
     let was_full = slots.free == 0;
     slots.free |= 1 << ((memory.addr().get() - slots.memory.addr().get()) / slot_bytes);
+
     if slots.free == all_slots(slots.bytes, slot_bytes) {
         let slots = class.slabs.remove(number);
         class.with_room.remove(&number);
@@ -144,13 +147,15 @@ fn is_pooled(bytes: usize) -> bool {
     (MIN_BYTES + 1..=MAX_BYTES).contains(&bytes)
 }
 
+/// Locks and returns the size class that serves allocations of `bytes`.
 fn class_of(bytes: usize) -> MutexGuard<'static, Class> {
+    debug_assert!(is_pooled(bytes), "the pool has no class for this size");
     let doublings = ((bytes - 1) / MIN_BYTES).ilog2() as usize;
     let step = (bytes - 1) / ((MIN_BYTES << doublings) / STEPS) - STEPS;
     POOL[doublings * STEPS + step].lock().expect("nothing panics under this lock")
 }
 
-/// Returns the size of a slab: the first of the allocator's sizes that the slots nearly fill.
+/// Returns the slab size for slots of `slot_bytes`: the smallest allocator size that the slots fill almost completely.
 fn slab_for(slot_bytes: usize, allocated: impl Fn(usize) -> usize) -> usize {
     (SLAB_BYTES.div_ceil(slot_bytes)..)
         .map(|slots| allocated(slots * slot_bytes))
@@ -159,24 +164,24 @@ fn slab_for(slot_bytes: usize, allocated: impl Fn(usize) -> usize) -> usize {
         .unwrap_or(SLAB_BYTES)
 }
 
-/// Returns a bit for each slot of a slab.
+/// Returns a mask with one bit set for each slot of a slab.
 fn all_slots(slab_bytes: usize, slot_bytes: usize) -> u128 {
     u128::MAX >> (MAX_SLOTS - slab_bytes / slot_bytes)
 }
 
-/// Returns the size to which the allocator rounds `bytes` up.
+/// Returns the size to which jemalloc rounds up an allocation of `bytes`.
 fn allocated(bytes: usize) -> usize {
     // SAFETY: the size is not zero.
     unsafe { nallocx(bytes.max(1), 0) }
 }
 
-/// Has the kernel map the pages of a slab at once, which is cheaper than a fault for each. Kernels before 5.14 refuse.
+/// Pre-faults all pages of a slab in one system call, which is cheaper than one page fault each. Kernels before 5.14 reject the call, which is harmless.
 fn populate(memory: NonNull<u8>, bytes: usize) {
     // SAFETY: the memory is allocated, and this advice changes no byte of it.
     unsafe { libc::madvise(memory.as_ptr().cast(), bytes, libc::MADV_POPULATE_WRITE) };
 }
 
-/// Marks unused memory for AddressSanitizer, to which a slab is one live allocation.
+/// Poisons or unpoisons memory for AddressSanitizer. The sanitizer sees a slab as one live allocation, and could not otherwise detect access to free slots.
 #[allow(unused_variables, reason = "it does nothing without the sanitizer")]
 fn set_poisoned(memory: NonNull<u8>, bytes: usize, is_poisoned: bool) {
     #[cfg(asan)]
@@ -216,7 +221,7 @@ mod tests {
 
     const PAGES: [usize; 3] = [4 << 10, 16 << 10, 64 << 10];
 
-    /// Returns the rounding of a jemalloc that was built for this page size.
+    /// Returns a function that rounds sizes as a jemalloc built for this page size does.
     fn with_page(page_bytes: usize) -> impl Fn(usize) -> usize {
         move |bytes| bytes.next_multiple_of((bytes.next_power_of_two() / 8).clamp(16, page_bytes))
     }

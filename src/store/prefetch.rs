@@ -1,15 +1,14 @@
-//! Brings the memory of a batch of keys into the cache, before they are read, written or trimmed.
+//! Prefetches the memory of a batch of keys into the CPU cache, before they are read, written or freed.
 //!
 //! ```text
 //!   hash ─┬─> bucket of `newest` ──> the newest version
 //!         └─> bucket of `older` ─┬─> queue ──> its ends ──> the oldest version, which has the key
-//!                                └─> position in `order`
+//!                                └─> position in the sorted index
 //! ```
 //!
-//! Each arrow misses the cache, and needs the result of the one before. So each stage is a loop of its own,
-//! which asks for the memory of all keys and waits for none. The processor then serves their misses at once.
+//! Each arrow is a cache miss that depends on the previous one. Each stage is therefore a separate loop, which issues the prefetches for all keys and waits for none, so that the CPU serves their misses in parallel.
 //!
-//! A stage compares no keys, so it now and then fetches the memory of another key. That costs only time.
+//! The stages match hashes without comparing keys, so they occasionally prefetch the memory of the wrong key. That costs time, but does not affect correctness.
 
 use smallvec::SmallVec;
 
@@ -18,29 +17,29 @@ use super::table::KeyHash;
 use super::{Store, Version};
 use crate::types::{RawCommand, RawCommands, Revision};
 
-/// The most keys of one prefetch: about as many loads as a core can have in flight.
+/// The maximum number of keys in one prefetch batch: about as many loads as a core can have in flight.
 pub const PREFETCH_KEYS: usize = 32;
 /// The size of a cache line on most processors.
 pub(super) const LINE_BYTES: usize = 64;
 
 pub(super) type Batch<T> = SmallVec<T, PREFETCH_KEYS>;
 
-/// Checked commands that are applied one after another, by [`Store::begin_next`].
+/// A cursor over validated, encoded commands that prefetches their keys in batches. [`Store::begin_next`] applies the commands one by one.
 #[derive(Debug)]
 pub struct Upcoming<'a> {
     commands: RawCommands<'a>,
-    /// The hashes of the prefetched keys. The last one is that of the next command.
+    /// The hashes of the prefetched keys in reverse order, so that `pop` yields that of the next command.
     hashes: Batch<KeyHash>,
 }
 
 impl<'a> Upcoming<'a> {
-    /// Begins before the first of `commands`.
+    /// Creates a cursor at the first of `commands`.
     #[must_use]
     pub fn new(commands: RawCommands<'a>) -> Upcoming<'a> {
         Upcoming { commands, hashes: Batch::new() }
     }
 
-    /// Returns the size of the commands that have begun.
+    /// Returns the encoded size of the commands that have been started so far.
     #[must_use]
     pub fn begun_bytes(&self) -> usize {
         self.commands.passed_bytes()
@@ -59,12 +58,12 @@ impl<'a> Upcoming<'a> {
 }
 
 impl Store {
-    /// Speeds up reads of the first [`PREFETCH_KEYS`] keys that follow soon.
+    /// Prefetches the memory for reading the first [`PREFETCH_KEYS`] of `keys`.
     pub fn prefetch_reads<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
         self.newest.prefetch(keys);
     }
 
-    /// Does the same for writes, and returns the hashes of those keys.
+    /// Prefetches the memory for writing the first [`PREFETCH_KEYS`] of `keys`, and returns their hashes.
     pub(super) fn prefetch_writes<'a>(
         &self,
         keys: impl Iterator<Item = &'a [u8]>,
@@ -84,9 +83,9 @@ impl Store {
         hashes
     }
 
-    /// Speeds up the trimming of the first events, as far as they are before revision `first`.
+    /// Prefetches the memory for freeing the oldest events, as far as they are before revision `first`.
     pub(super) fn prefetch_trim(&self, first: Revision) {
-        // The events of this batch are mostly in the cache, because the last call has asked for them.
+        // Prefetch two batches ahead. The previous call has already fetched the current batch, so its keys can be hashed below without cache misses.
         self.events.iter_from(0).take(2 * PREFETCH_KEYS).for_each(Version::prefetch);
 
         let due = self.events.iter_from(0).take_while(|event| event.revision() < first);
@@ -94,22 +93,21 @@ impl Store {
         Older::prefetch(&self.older.candidates(&hashes));
     }
 
-    /// Speeds up [`version_from`](Store::version_from) for the keys of the first events.
+    /// Prefetches the memory that [`version_from`](Store::version_from) needs for the keys of the first batch of `events`.
     pub(super) fn prefetch_histories<'a>(&self, events: impl Iterator<Item = &'a Version>) {
         let hashes = self.newest.hash_batch(fetch(events).iter().map(|event| event.key()));
         self.newest.candidates(&hashes).iter().for_each(|version| version.prefetch());
         self.prefetch_past(&hashes);
     }
 
-    /// Speeds up reads of the versions that the first events have replaced.
+    /// Prefetches the previous versions of the keys in the first batch of `events`.
     pub(super) fn prefetch_replaced<'a>(&self, events: impl Iterator<Item = &'a Version>) {
         let events = fetch(events);
         let overwrites = events.iter().filter(|event| event.item().writes != 1);
         self.prefetch_past(&self.older.hash_batch(overwrites.map(|event| event.key())));
     }
 
-    /// Returns the same versions, and prefetches them in batches. For those that are later than `revision`,
-    /// it also prefetches the past of their keys.
+    /// Wraps an iterator of versions so that they are prefetched in batches. For versions later than `revision`, the replaced versions of their keys are prefetched too.
     pub(super) fn prefetched<'a>(
         &'a self,
         mut versions: impl Iterator<Item = &'a Version>,
@@ -128,18 +126,17 @@ impl Store {
         let older = self.older.candidates(hashes);
         Older::prefetch(&older);
 
-        // A search of the past begins with the last version.
+        // A lookup among the replaced versions tests the last one first.
         older.iter().for_each(|older| older.last().prefetch());
     }
 }
 
-/// Takes a batch of versions, and asks for their memory.
+/// Collects the next batch of versions, and prefetches each.
 fn fetch<'a>(versions: impl Iterator<Item = &'a Version>) -> Batch<&'a Version> {
     versions.take(PREFETCH_KEYS).inspect(|version| version.prefetch()).collect()
 }
 
-/// Asks for the cache line at `address`, without waiting for it. Does nothing on other processors than
-/// x86-64 and arm64.
+/// Issues a prefetch for the cache line at `address`. Does nothing on architectures other than x86-64 and arm64.
 #[inline(always)]
 #[allow(unsafe_code, unused_variables, reason = "stable Rust has no portable prefetch")]
 pub(super) fn line<T>(address: *const T) {
@@ -150,7 +147,7 @@ pub(super) fn line<T>(address: *const T) {
         _mm_prefetch::<_MM_HINT_T0>(address.cast());
     }
     #[cfg(target_arch = "aarch64")]
-    // SAFETY: likewise for arm64.
+    // SAFETY: every arm64 has this instruction. It changes no memory, and accepts any address.
     unsafe {
         std::arch::asm!("prfm pldl1keep, [{}]", in(reg) address, options(nostack, readonly, preserves_flags));
     }

@@ -1,7 +1,6 @@
-//! Runs a transaction that only reads, outside the log. It sees one revision while writes go on.
+//! Runs read-only transactions without going through the log. Each sees a single revision while writes continue.
 //!
-//! A small one runs at once. Of a large one, the store only chooses the branches, and the caller reads
-//! their ranges as plain ones. It delays no write, so it is charged nothing.
+//! A small transaction runs in one step. For a large one, the store only chooses the branches, and the caller reads their ranges as ordinary range requests. That delays no write, so the limits on logged transactions do not apply.
 
 use super::decide::Deciding;
 use super::txn::Transaction;
@@ -10,16 +9,16 @@ use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{TxnRequest, TxnResponse};
 use crate::types::Revision;
 
-/// A large transaction that only reads, until its branches are chosen.
+/// A large read-only transaction whose compares are being evaluated.
 #[derive(Debug)]
 pub struct Query(Transaction);
 
-/// Each request is [checked](super::check_txn) and [only reads](super::is_read_only).
+/// The requests passed to these methods must be [validated](super::check_txn) and [read-only](super::is_read_only).
 impl Store {
-    /// Returns the response to a transaction, or `None` if it needs a [`Query`].
+    /// Runs a read-only transaction within `max_work`, and returns its response. Returns `None` if it is too large, and must run incrementally as a [`Query`].
     ///
     /// # Errors
-    /// When it reads a revision that is not kept or does not exist yet.
+    /// When the transaction reads a compacted or a future revision.
     pub fn query_at_once(
         &mut self,
         request: TxnRequest,
@@ -31,17 +30,16 @@ impl Store {
         }
     }
 
-    /// Begins a query at the present revision, and holds all versions that it can read.
+    /// Begins a large read-only transaction at the current revision. The returned hold keeps all versions that it may read from being freed.
     pub fn query(&mut self, request: TxnRequest) -> (Query, Hold) {
         let hold = self.hold(self.first_read(&request), Reader::Client);
         (Query(Transaction::Deciding(Deciding::without_reads(request, self))), hold)
     }
 
-    /// Continues a query whose versions [are held](Store::is_held), for about `max_work`. At its end, it
-    /// returns the response with empty ranges, and the revision at which to read them.
+    /// Continues a read-only transaction for about `max_work`. Its versions must still be [held](Store::is_held). Once the branches are chosen, returns the response with empty ranges, and the revision at which the caller must read those ranges.
     ///
     /// # Errors
-    /// When it reads a revision that is not kept or does not exist yet.
+    /// When the transaction reads a compacted or a future revision.
     pub fn query_on(
         &mut self,
         query: &mut Query,
@@ -50,7 +48,7 @@ impl Store {
         query.0.advance(self, self.work.after(max_work))
     }
 
-    /// Returns the first revision that a transaction can read.
+    /// Returns the oldest uncompacted revision that a transaction may read.
     fn first_read(&self, request: &TxnRequest) -> Revision {
         let operations = request.success.iter().chain(&request.failure);
         let named = operations.filter_map(|operation| match operation.request.as_ref()? {

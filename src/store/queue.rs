@@ -1,32 +1,30 @@
-//! Implements a queue of many blocks, so that it never copies more than one.
+//! A FIFO queue that is stored in fixed-size blocks, so that growing it never copies more than one block.
 //!
-//! A single buffer of eight million events would block the executor for a tenth of a second when it
-//! grows, and on all members at once.
+//! Growing a single buffer of eight million events would block the executor for a tenth of a second, and would do so on all members at the same time.
 
 use std::collections::VecDeque;
 use std::ops::{Index, IndexMut, Range};
 
-/// The most elements of a block.
+/// The maximum number of elements in a block.
 pub(super) const BLOCK: usize = 4 << 10;
 
-/// Elements in the order in which they were added. Each block has a summary `S`, which goes with it.
+/// A FIFO queue stored in blocks. Each block has an associated summary `S`, such as an index, which is dropped with the block.
 #[derive(Debug)]
 pub(super) struct Queue<T, S = ()> {
-    /// None is empty, and all but the last have taken [`BLOCK`] elements.
+    /// No block is empty. Every block but the last has received exactly [`BLOCK`] elements, though the first may have lost some since.
     blocks: VecDeque<VecDeque<T>>,
     summaries: VecDeque<S>,
-    /// The number of elements that have left the first block.
+    /// The number of elements that were popped from the first block.
     popped: usize,
     len: usize,
 }
 
-/// A part of a queue that lies within one block. Each element of a block has a *slot* below [`BLOCK`], which
-/// stays the same while earlier elements leave.
+/// A range of queue elements that lies within one block. Each element has a *slot*: its index in the block, below [`BLOCK`]. Unlike its position in the queue, the slot does not change when earlier elements are popped.
 pub(super) struct Part<'a, T, S> {
-    /// The position of its first element in the queue.
+    /// The queue position of the slice's first element.
     pub(super) position: usize,
     pub(super) slots: Range<usize>,
-    /// The elements of the whole block, from slot `first_slot` on.
+    /// All remaining elements of the block. The first of them has the slot `first_slot`.
     pub(super) block: &'a VecDeque<T>,
     pub(super) first_slot: usize,
     pub(super) summary: &'a S,
@@ -63,7 +61,7 @@ impl<T, S: Default> Queue<T, S> {
         (first..self.len).map(|at| &self[at])
     }
 
-    /// Divides a range of positions at the ends of the blocks.
+    /// Splits a range of positions into one slice per block.
     pub(super) fn parts(&self, mut rest: Range<usize>) -> impl Iterator<Item = Part<'_, T, S>> {
         std::iter::from_fn(move || {
             let (number, within) = (!rest.is_empty()).then(|| self.place(rest.start))?;
@@ -78,7 +76,7 @@ impl<T, S: Default> Queue<T, S> {
         })
     }
 
-    /// Returns the number of elements for which `is_before` holds. These must come first.
+    /// Returns the number of leading elements for which `is_before` is true. The queue must be partitioned by that predicate.
     pub(super) fn partition_point(&self, is_before: impl Fn(&T) -> bool) -> usize {
         let begun = self.blocks.partition_point(|block| is_before(&block[0]));
         let Some(last) = begun.checked_sub(1) else { return 0 };
@@ -101,6 +99,7 @@ impl<T, S: Default> Queue<T, S> {
 
     pub(super) fn pop_front_if(&mut self, is_wanted: impl FnOnce(&mut T) -> bool) -> Option<T> {
         let element = self.blocks.front_mut()?.pop_front_if(is_wanted)?;
+        debug_assert_eq!(self.blocks.len(), self.summaries.len(), "each block has one summary");
         self.popped += 1;
         if self.blocks.pop_front_if(|first| first.is_empty()).is_some() {
             self.summaries.pop_front();
@@ -110,7 +109,7 @@ impl<T, S: Default> Queue<T, S> {
         Some(element)
     }
 
-    /// Returns the block of a position, and the position within it.
+    /// Converts a queue position to a block number and an index within that block.
     fn place(&self, at: usize) -> (usize, usize) {
         match at.checked_sub(self.blocks[0].len()) {
             Some(later) => (1 + later / BLOCK, later % BLOCK),

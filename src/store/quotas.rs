@@ -1,14 +1,10 @@
-//! Limits the keys below prefixes, so that one team cannot fill the store of all.
+//! Enforces size quotas on key prefixes, so that one tenant cannot fill a shared store.
 //!
-//! A key is charged its own bytes, its value and [`KEY_CHARGE_BYTES`]. A write passes if each prefix stays within its
-//! quota, or does not grow. Apply decides that before the first change, so the quotas are exact, and a refused write
-//! takes no revision.
+//! A key is charged for its own bytes, its value and [`KEY_CHARGE_BYTES`]. A write is allowed if every affected prefix stays within its quota or does not grow. Apply checks this before it changes anything, so quotas are exact, and a rejected write takes no revision.
 //!
-//! A transaction counts with the branches that run. Only its deletes of single keys make room: a range may have
-//! millions of keys, and would have to be visited twice.
+//! For a transaction, only the branches that run are counted. Its deletes of single keys free up quota for its puts, but its range deletes do not: a range may have millions of keys, which would have to be visited twice.
 //!
-//! The limits are replicated. The sums follow every version that enters or leaves the present, also while a
-//! snapshot loads. Without quotas, a write pays one comparison for them.
+//! Only the limits are replicated. The usage is updated whenever a live version is added or replaced, including while a snapshot loads. If there are no quotas, they cost a write one comparison.
 
 use std::collections::BTreeMap;
 
@@ -18,56 +14,57 @@ use super::meter::TESTED_KEYS;
 use super::{Applied, Effect, Paused, Store, StoreError, Version};
 use crate::types::{Format, KEY_CHARGE_BYTES, Quota, QuotaPart, Revision};
 
-/// The most quotas of a store.
+/// The maximum number of quotas in a store.
 pub const MAX_QUOTAS: usize = 10_000;
-/// The most bytes of their prefixes together. One message or frame then holds all quotas.
+/// The maximum total size of all quota prefixes, so that all quotas fit into one message or snapshot frame.
 pub(super) const MAX_PREFIX_BYTES: usize = 2 << 20;
 
-/// A quota, and the part of it that is taken.
+/// The quota of a prefix, and its current usage.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct QuotaUse {
-    /// The prefix.
+    /// The key prefix to which the quota applies.
     pub prefix: Bytes,
-    /// The most that its keys may be charged.
+    /// The maximum total charge for the keys with this prefix.
     pub limit_bytes: u64,
-    /// Their present charge. It exceeds the limit if that was set below it.
+    /// The current total charge for those keys. It can exceed the limit if the limit was set below it.
     pub used_bytes: u64,
 }
 
-/// The quotas of a store.
+/// All prefix quotas of a store, with their usage.
 #[derive(Debug, Default)]
 pub(super) struct Quotas {
-    /// In ascending order of their prefixes.
+    /// Sorted by prefix.
     all: Vec<QuotaUse>,
-    /// For each, the position of the longest other prefix with which it begins.
+    /// For each quota, the position of the closest enclosing quota: the one with the longest prefix of this quota's prefix.
     outer: Vec<Option<usize>>,
     prefix_bytes: usize,
-    /// No write is refused.
+    /// If true, usage is still tracked, but no write is rejected.
     is_waived: bool,
 }
 
-/// A new quota whose keys are being summed. Apply waits for it, so they do not change.
+/// A new quota whose initial usage is being summed up. No other command is applied meanwhile, so the keys do not change.
 #[derive(Debug)]
 pub(super) struct NewQuota {
     quota: QuotaUse,
-    /// The first key that is not in the sum.
+    /// The first key that is not included in the sum yet.
     next: Vec<u8>,
 }
 
-/// The change of the sums by the writes of a transaction so far.
+/// The change in quota usage caused by the writes of a transaction so far. It is `None` until a write touches a prefix with a quota.
 #[derive(Debug, Default)]
 pub(super) struct Growth(Option<Box<Written>>);
 
-/// The writes of a transaction below quotas. Most have none.
+/// The writes of a transaction to keys under a quota. It is boxed, because most transactions have none.
 #[derive(Debug, Default)]
 struct Written {
-    /// The charges of the keys that it has written below a quota. A deleted key has 0.
+    /// The new charge of each key that the transaction has written under a quota. It is 0 for a deleted key.
     charges: BTreeMap<Bytes, u64>,
-    /// By the position of the quota.
+    /// The net change in usage, keyed by the position of the quota.
     added_bytes: BTreeMap<usize, i64>,
 }
 
 impl QuotaUse {
+    /// Returns whether the usage may change by `added_bytes`. A change that adds nothing is allowed even above the limit.
     fn takes(&self, added_bytes: i64) -> bool {
         added_bytes <= 0 || self.used_bytes + added_bytes.cast_unsigned() <= self.limit_bytes
     }
@@ -78,7 +75,7 @@ impl QuotaUse {
 }
 
 impl Quotas {
-    /// Counts a version that has a value.
+    /// Adds a live version to the usage of every quota that covers its key.
     #[inline]
     pub(super) fn add(&mut self, version: &Version) {
         if !self.all.is_empty() {
@@ -98,14 +95,14 @@ impl Quotas {
         self.prefix_bytes + self.all.len() * size_of::<(QuotaUse, Option<usize>)>()
     }
 
-    /// Returns the part of a snapshot, if there are quotas.
+    /// Returns the limits for a snapshot, or `None` if there are no quotas.
     pub(super) fn part(&self) -> Option<QuotaPart> {
         let limit =
             |it: &QuotaUse| Quota { prefix: it.prefix.clone(), limit_bytes: it.limit_bytes };
         (!self.all.is_empty()).then(|| QuotaPart { quotas: self.all.iter().map(limit).collect() })
     }
 
-    /// Takes the quotas of a snapshot, before its keys.
+    /// Loads the quotas from a snapshot, with zero usage. This must precede the keys, whose loading adds up the usage.
     pub(super) fn load(&mut self, part: QuotaPart) {
         let limits =
             BTreeMap::from_iter(part.quotas.into_iter().map(|it| (it.prefix, it.limit_bytes)));
@@ -118,8 +115,10 @@ impl Quotas {
         self.all.binary_search_by(|quota| quota.prefix[..].cmp(prefix))
     }
 
-    /// Derives all else from the quotas.
+    /// Recomputes `prefix_bytes` and the links to enclosing quotas, after the list of quotas has changed.
     fn index(&mut self) {
+        debug_assert!(self.all.is_sorted_by(|one, next| one.prefix < next.prefix), "prefixes are sorted and unique");
+
         self.prefix_bytes = self.all.iter().map(|quota| quota.prefix.len()).sum();
         self.outer.clear();
         for (position, quota) in self.all.iter().enumerate() {
@@ -128,7 +127,7 @@ impl Quotas {
         }
     }
 
-    /// Returns the positions of all prefixes of a key, the longest first.
+    /// Returns the positions of all quotas that cover `key`, longest prefix first.
     fn covering(&self, key: &[u8]) -> impl Iterator<Item = usize> + Clone + use<'_> {
         std::iter::successors(self.longest(key), |at| self.outer[*at])
     }
@@ -141,16 +140,15 @@ impl Quotas {
         }
     }
 
-    /// Returns the position of the longest prefix of a key.
+    /// Returns the position of the quota with the longest prefix of `key`.
     fn longest(&self, key: &[u8]) -> Option<usize> {
         let last = self.all.partition_point(|quota| *quota.prefix <= *key).checked_sub(1);
         self.longest_from(last, key)
     }
 
-    /// Does the same, given the last prefix up to the key.
+    /// Returns the position of the quota with the longest prefix of `key`, given `last`, the last quota that sorts at or before the key.
     ///
-    /// All that sorts between a prefix and a key with that prefix has it too. So each prefix of the key is that last
-    /// one, or one of its outer ones.
+    /// Every string that sorts between a prefix and a key with that prefix also starts with the prefix. So each quota that covers the key is either `last` or one of the quotas that enclose `last`.
     fn longest_from(&self, last: Option<usize>, key: &[u8]) -> Option<usize> {
         let mut candidates = std::iter::successors(last, |at| self.outer[*at]);
         candidates.find(|at| key.starts_with(&self.all[*at].prefix))
@@ -158,7 +156,7 @@ impl Quotas {
 }
 
 impl Growth {
-    /// Notes the next put or delete of a single key. A delete has no `value_bytes`.
+    /// Records the transaction's next put or delete of a single key. `value_bytes` is `None` for a delete.
     pub(super) fn write(&mut self, key: &Bytes, value_bytes: Option<usize>, store: &Store) {
         let mut covering = store.sizes.quotas.covering(key).peekable();
         if covering.peek().is_none() {
@@ -174,7 +172,7 @@ impl Growth {
         }
     }
 
-    /// Checks that all writes together fit. Of nested prefixes that they exceed, the error names the longest.
+    /// Checks that the transaction's writes together fit all quotas. If nested quotas are exceeded, the error names the longest prefix.
     pub(super) fn check(&self, store: &Store) -> Result<(), StoreError> {
         let Quotas { all, is_waived, .. } = &store.sizes.quotas;
         let Some(written) = &self.0 else { return Ok(()) };
@@ -198,15 +196,15 @@ impl Store {
         self.sizes.quotas.position(prefix).ok().map(|at| &self.quotas()[at])
     }
 
-    /// Lets all further writes pass. A salvage may lack the deletes that had made room for them.
+    /// Stops enforcing quotas. A salvaged log may lack the deletes that freed space for later writes, and replaying it must not reject those writes.
     pub fn waive_quotas(&mut self) {
         self.sizes.quotas.is_waived = true;
     }
 
-    /// Checks that a put of one key fits the quotas now.
+    /// Checks that putting `key` with a value of `value_bytes` fits all quotas.
     ///
     /// # Errors
-    /// When it does not. Of nested prefixes that it exceeds, the error names the longest.
+    /// When a quota would be exceeded. If several nested quotas would be, the error names the longest prefix.
     #[inline]
     pub fn check_quotas(&self, key: &[u8], value_bytes: usize) -> Result<(), StoreError> {
         let quotas = &self.sizes.quotas;
@@ -214,7 +212,7 @@ impl Store {
             return Ok(());
         }
 
-        // Far from its limits, a put fits whatever it replaces, and needs no look-up.
+        // If the put fits even as a new key, skip looking up the value that it replaces.
         let mut covering = quotas.covering(key).map(|at| &quotas.all[at]);
         let new_bytes = charge(key.len() + value_bytes).cast_signed();
         if covering.clone().all(|quota| quota.takes(new_bytes)) {
@@ -229,7 +227,7 @@ impl Store {
         self.get(key).map_or(0, |version| charge(version.payload_bytes()))
     }
 
-    /// Sets or deletes a quota, as [`Store::begin`] does. The delete of a missing one is [`Effect::Unchanged`].
+    /// Sets a quota, or deletes it if the limit is 0. Like [`Store::begin`], it returns `None` if the command paused. Deleting a missing quota has the effect [`Effect::Unchanged`].
     pub(super) fn begin_quota(
         &mut self,
         Quota { prefix, limit_bytes }: Quota,
@@ -241,7 +239,7 @@ impl Store {
             quotas.all.len() >= MAX_QUOTAS || quotas.prefix_bytes + prefix.len() > MAX_PREFIX_BYTES;
 
         let result = match (quotas.position(&prefix), limit_bytes) {
-            // A faulty peer may have logged it.
+            // Formats before `SHARED` have no quotas, but a faulty peer may have logged the command.
             _ if self.format < Format::SHARED => Ok(Effect::Unchanged),
             (Err(_), 0) => Ok(Effect::Unchanged),
             (Ok(at), 0) => {
@@ -255,7 +253,7 @@ impl Store {
             }
             (Err(_), _) if is_full => Err(StoreError::TooManyQuotas),
             (Err(_), _) => {
-                // A shared prefix would keep its entry of the log in memory.
+                // Copy the prefix: a shared slice would keep the whole log entry in memory.
                 let quota = QuotaUse {
                     prefix: Bytes::copy_from_slice(&prefix),
                     limit_bytes,
@@ -268,7 +266,7 @@ impl Store {
         Some(self.finish(result))
     }
 
-    /// Sums further keys of a new quota, and adds it after the last one.
+    /// Continues to sum up the usage of a new quota, and installs the quota after its last key. Returns `None` if it paused.
     pub(super) fn sum_quota(&mut self, mut new: Box<NewQuota>, until: u64) -> Option<Applied> {
         if !self.sort(until) || !self.sum_keys(&mut new, until) {
             self.paused = Some(Paused::Quota(new));
@@ -282,7 +280,7 @@ impl Store {
         Some(self.finish(Ok(Effect::Changed)))
     }
 
-    /// Returns true after the last key.
+    /// Adds more keys to the usage of a new quota, until the work meter reaches `until`. Returns true after the last key.
     fn sum_keys(&self, NewQuota { quota, next }: &mut NewQuota, until: u64) -> bool {
         let keys =
             self.prefetched(self.order().range_at(next, None, self.revision), Revision(u64::MAX));
@@ -298,7 +296,7 @@ impl Store {
     }
 }
 
-/// Returns the charge of a key that has this many bytes with its value.
+/// Returns the quota charge for a key whose name and value together take `payload_bytes`.
 fn charge(payload_bytes: usize) -> u64 {
     (payload_bytes + KEY_CHARGE_BYTES) as u64
 }

@@ -1,8 +1,6 @@
-//! Reads a range of keys, as etcd's `Range` does: first the range at a revision, then filters, then
-//! sorting, then the limit.
+//! Reads a range of keys with the semantics of etcd's `Range`: it selects the keys at a revision, then filters, sorts and limits them.
 //!
-//! `found.rs` has the last three. A large range is read in steps ([`Store::read_on`]), and so is its response
-//! ([`Reading::take`]), so that the executor does other work in between.
+//! Filtering, sorting and limiting are in `found.rs`. A large range is read incrementally ([`Store::read_on`]), and its results are taken in batches ([`Reading::take`]), so that the executor can do other work in between.
 
 use super::count::Counting;
 use super::found::{Found, MAX_NUMBERS_BYTES};
@@ -13,10 +11,10 @@ use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
 use crate::types::Revision;
 
-/// The most bytes of the response to a range, as in etcd. Clients of gRPC take no larger message.
+/// The maximum size of a range response, as in etcd. gRPC clients accept no larger message.
 pub const MAX_RANGE_BYTES: usize = i32::MAX as usize;
 
-/// A range that is being read.
+/// The state of a range request that is being read incrementally.
 #[derive(Debug)]
 pub struct Reading {
     pub(super) request: RangeRequest,
@@ -26,26 +24,26 @@ pub struct Reading {
     begun_at: Revision,
     /// The first key that was not visited, if the read has paused.
     next: Option<Vec<u8>>,
-    /// The least key that a read in descending order has visited.
+    /// For a read in descending order, the smallest key visited so far.
     visited_from: Option<Vec<u8>>,
     pub(super) found: Found,
     count: usize,
-    /// The count of the keys beyond the limit, while that is under way.
+    /// Counts the keys beyond the limit, for the response's `count`. Set only while that is in progress.
     counting: Option<Box<Counting>>,
-    /// It reads a whole revision outside the log, so it may share counts with other reads.
+    /// True if the read is not part of a logged transaction, and sees a complete revision. Only such a read may use the cache of page counts, or skip the chunks that its revision filters exclude.
     is_unlogged: bool,
-    /// There are more than the limit.
+    /// True if more keys match than the limit allows.
     more: bool,
-    /// Keeps the versions while the read pauses.
+    /// The id of the pin that keeps the read's versions from being freed while it is paused.
     pin: Option<u64>,
 }
 
-/// Returns the end of a range, which has none if it is given as a zero byte.
+/// Converts etcd's `range_end` to an exclusive upper bound. A single zero byte means that there is none.
 pub(super) fn upper_bound(range_end: &[u8]) -> Option<&[u8]> {
     (range_end != [0]).then_some(range_end)
 }
 
-/// Returns whether a range has `key`. Without an end, it is one key.
+/// Returns whether `key` is in an etcd key range. An empty `range_end` selects only the key `start`.
 pub(super) fn contains(start: &[u8], range_end: &[u8], key: &[u8]) -> bool {
     match range_end {
         [] => key == start,
@@ -53,7 +51,7 @@ pub(super) fn contains(start: &[u8], range_end: &[u8], key: &[u8]) -> bool {
     }
 }
 
-/// Returns whether a response has the keys of a range in descending order.
+/// Returns whether the request asks for a range in descending key order, which can be served by reading the index backwards.
 fn is_backwards(request: &RangeRequest) -> bool {
     request.sort_target() == SortTarget::Key
         && request.sort_order() == SortOrder::Descend
@@ -65,12 +63,12 @@ impl Store {
     /// Begins to read a range. Continue it with [`read_on`](Store::read_on).
     ///
     /// # Errors
-    /// When the revision is not kept or does not exist yet.
+    /// When the revision is compacted or does not exist yet.
     pub fn read(&self, request: RangeRequest) -> Result<Reading, StoreError> {
         self.read_as_of(request, self.revision)
     }
 
-    /// Begins to read a range as if the store had revision `present`.
+    /// Begins to read a range as if the store's current revision were `present`.
     pub(super) fn read_as_of(
         &self,
         request: RangeRequest,
@@ -94,13 +92,12 @@ impl Store {
         if revision < self.retention.compacted { Err(StoreError::Compacted) } else { Ok(()) }
     }
 
-    /// Continues a read for about `max_work`. Returns true once all keys are visited, and the response
-    /// can be taken. A read that is not continued to its end must be [given up](Store::give_up).
-    /// The read starts over if its versions were freed or a snapshot replaced the store.
+    /// Continues a read for about `max_work`. Returns true once all keys are visited, and the results can be taken. A read that is abandoned earlier must be [ended](Store::give_up), to release its pin.
+    ///
+    /// The read restarts if its pin was cancelled, or a snapshot has replaced the store.
     ///
     /// # Errors
-    /// When the request names a revision that was dropped meanwhile, or the keys and values alone
-    /// exceed [`MAX_RANGE_BYTES`].
+    /// When the request names a revision that was compacted in the meantime, or the keys and values alone exceed [`MAX_RANGE_BYTES`].
     pub fn read_on(&mut self, reading: &mut Reading, max_work: usize) -> Result<bool, StoreError> {
         if reading.pin.is_some_and(|pin| !self.retention.pins.contains_key(&pin)) {
             if self.is_loading || !reading.discard(max_work) {
@@ -108,6 +105,7 @@ impl Store {
             }
             *reading = self.read(reading.request.clone())?;
         }
+
         let is_complete = self.collect(reading, max_work);
         if is_complete != Ok(false) {
             self.give_up(reading);
@@ -117,7 +115,7 @@ impl Store {
         is_complete
     }
 
-    /// Does the same for a read whose versions the caller [holds](Store::hold). That read needs no end.
+    /// Like [`read_on`](Store::read_on), for a read whose versions the caller already [holds](Store::hold). Such a read takes no pin, so it need not be ended.
     ///
     /// # Errors
     /// When the keys and values alone exceed [`MAX_RANGE_BYTES`].
@@ -132,7 +130,8 @@ impl Store {
         if is_complete {
             reading.finish();
         }
-        // Until a range with a limit is complete, smaller versions may replace the found ones.
+
+        // With a limit, smaller versions may still displace the current results, so their size is only known at the end.
         let is_certain = is_complete || reading.request.limit <= 0;
         if is_certain && reading.found.payload_bytes() > MAX_RANGE_BYTES {
             return Err(StoreError::LargeResponse);
@@ -140,20 +139,19 @@ impl Store {
         Ok(is_complete)
     }
 
-    /// Ends a read.
+    /// Ends a read, and releases its pin so that its versions can be freed.
     pub fn give_up(&mut self, reading: &mut Reading) {
         if let Some(pin) = reading.pin.take() {
             self.retention.unpin(pin);
         }
     }
 
-    /// Returns the version of a key at a revision, if it had a value then.
+    /// Returns the version that `key` had at `revision`, or `None` if the key did not exist then.
     pub(super) fn get_at(&self, key: &[u8], revision: Revision) -> Option<&Version> {
         self.at(self.newest.get(key)?, revision)
     }
 
-    /// Visits further keys until the work reaches `until`. Returns true at the end of the range, and
-    /// once the response needs more than `max_bytes`. Unless it `counts`, it also ends at the limit.
+    /// Visits more keys in ascending order, until the work meter reaches `until`. Returns true when the read is done, or the response exceeds `max_bytes`. If `counts` is true, the keys beyond the limit are counted too.
     pub(super) fn visit(
         &self,
         reading: &mut Reading,
@@ -164,17 +162,20 @@ impl Store {
         if reading.counting.is_some() {
             return self.continue_count(reading, until);
         }
+
         let put_from = reading.put_from();
         let Reading { request, revision, next, found, count, .. } = reading;
         let mut add = |found: &mut Found, version| {
             *count += 1;
             found.add(version, request, &self.work);
         };
+
         if request.range_end.is_empty() {
             self.work.charge(1);
             self.get_at(&request.key, *revision).inspect(|version| add(found, *version));
             return true;
         }
+
         let start = next.take();
         let end = upper_bound(&request.range_end);
         let start = start.as_deref().unwrap_or(&request.key);
@@ -189,8 +190,9 @@ impl Store {
             found.encoded_bytes <= max_bytes
         });
         *next = paused.map(|newest| newest.key().to_vec());
+
         if put_from > Revision(0) && next.is_none() {
-            // The keys that were passed count too.
+            // Chunks without recent puts were skipped, but the response's `count` must include their keys. Count the whole range from the start.
             *count = 0;
             uncounted = Some(Key::from(&request.key[..]));
         }
@@ -200,8 +202,7 @@ impl Store {
         self.begin_count(reading, rest, until)
     }
 
-    /// Visits further keys from the end of the range up to the limit, and then counts the others. Returns true
-    /// once that is done. A logged transaction must use [`visit`](Store::visit): its charge is a part of the format.
+    /// Visits more keys in descending order up to the limit, and then counts the remaining keys. Returns true when that is done. A logged transaction must use [`visit`](Store::visit) instead, because its charge is defined by that order and is part of the log format.
     fn visit_backwards(&self, reading: &mut Reading, until: u64) -> bool {
         if reading.counting.is_some() {
             return self.continue_count(reading, until);
@@ -230,7 +231,7 @@ impl Store {
         self.begin_count(reading, rest, until)
     }
 
-    /// Begins to count the keys beyond the limit. Returns true if that is done before the work reaches `until`.
+    /// Begins to count the keys beyond the limit. Returns true if the count completes before the work meter reaches `until`.
     fn begin_count(&self, reading: &mut Reading, rest: Rest, until: u64) -> bool {
         let counting = if reading.is_unlogged {
             self.count_rest(rest, reading.request.revision <= 0)
@@ -251,7 +252,7 @@ impl Store {
 }
 
 impl Reading {
-    /// Creates a read whose revision was checked.
+    /// Creates a read. The caller must have checked that the requested revision is readable.
     #[must_use]
     pub fn new(request: RangeRequest, present: Revision) -> Reading {
         let revision = match request.revision {
@@ -273,20 +274,19 @@ impl Reading {
         }
     }
 
-    /// Returns a revision such that the filters drop each key that was last put before it. A read outside the log
-    /// passes the chunks of such keys, so a client that polls for changes does not pay for all keys.
+    /// Returns a revision such that the request's filters exclude every key that was last put before it. A read outside the log skips chunks that have only such keys, so a client that polls for recent changes does not pay for all keys. Returns 0 for a logged read.
     fn put_from(&self) -> Revision {
         let least = self.request.min_mod_revision.max(self.request.min_create_revision);
         Revision(if self.is_unlogged { least.max(0).cast_unsigned() } else { 0 })
     }
 
-    /// Starts over with another limit.
+    /// Discards all progress, and restarts the read with a different limit.
     pub(super) fn restart(&mut self, limit: i64) {
         let request = RangeRequest { limit, ..std::mem::take(&mut self.request) };
         *self = Reading::new(request, self.begun_at);
     }
 
-    /// Returns the response. All keys have been visited.
+    /// Returns the whole response. The read must be complete.
     #[cfg(test)]
     pub(crate) fn response(&mut self) -> RangeResponse {
         let kvs = super::messages(&self.take(usize::MAX), !self.request.keys_only);
@@ -305,39 +305,39 @@ impl Reading {
         self.revision
     }
 
-    /// Returns the number of versions that are found and not taken.
+    /// Returns the number of results that have not been taken yet.
     #[must_use]
     pub fn found(&self) -> usize {
         self.found.len()
     }
 
-    /// Returns the size that its encoded response has at most.
+    /// Returns an upper bound on the encoded size of the response.
     #[must_use]
     pub fn max_encoded_bytes(&self) -> usize {
         self.found.encoded_bytes + MAX_NUMBERS_BYTES
     }
 
-    /// Takes the next versions of the response, until they need `max_bytes`. None are left after
-    /// the last one.
+    /// Takes the next results, until their encoded size reaches `max_bytes`. Returns an empty list once all are taken.
     pub fn take(&mut self, max_bytes: usize) -> Vec<Version> {
         self.found.take(max_bytes, &self.request)
     }
 
-    /// Frees up to `max_keys` of the found versions. Returns whether none are left.
+    /// Frees up to about `max_keys` of the results. Returns true if none are left.
     pub fn discard(&mut self, max_keys: usize) -> bool {
         self.take(max_keys.saturating_mul(MAX_NUMBERS_BYTES));
         self.found() == 0
     }
 
-    /// Returns the response without its keys. `header` gets the revision of the read.
+    /// Returns the response without its keys. The header's revision is set to the store's revision when the read began.
     #[must_use]
     pub fn summary(&self, header: ResponseHeader) -> RangeResponse {
         let header = Some(ResponseHeader { revision: self.begun_at.0.cast_signed(), ..header });
         RangeResponse { header, kvs: Vec::new(), more: self.more, count: self.count as i64 }
     }
 
-    /// Notes that all keys are visited.
+    /// Completes the read after all keys are visited: applies the limit, and sets `more`.
     pub(super) fn finish(&mut self) {
+        debug_assert!(self.counting.is_none(), "the count must be complete");
         self.more = self.found.cut(&self.request);
     }
 }

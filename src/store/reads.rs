@@ -1,7 +1,6 @@
-//! Lends the store to readers, so that they cannot change its replicated state.
+//! A handle that lets request handlers read the store without being able to change its replicated state.
 //!
-//! Views and paused reads pin versions, so they need a mutable store. Only the log may change keys, leases and
-//! users, or the members would differ.
+//! Views and paused reads pin versions, so they need mutable access to the store. But only log commands may change keys, leases and users, or the members would diverge. The handle therefore exposes only the mutating methods that reads need.
 
 use std::ops::Deref;
 
@@ -12,7 +11,7 @@ use super::{
 use crate::proto::etcdserverpb::{TxnRequest, TxnResponse};
 use crate::types::Revision;
 
-/// A store with only its methods for reading.
+/// A mutable borrow of the store that exposes only the methods for reading.
 #[derive(Debug)]
 pub struct StoreReads<'a>(&'a mut Store);
 
@@ -30,7 +29,7 @@ impl Deref for StoreReads<'_> {
     }
 }
 
-/// Defines methods that call those of the store.
+/// Defines methods that forward to the store's methods of the same names.
 macro_rules! lend {
     ($(fn $name:ident($($argument:ident: $type:ty),*) $(-> $result:ty)?;)+) => {$(
         #[doc = concat!("Calls [`Store::", stringify!($name), "`].")]

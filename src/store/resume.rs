@@ -1,46 +1,42 @@
-//! Lets a watch start below the compacted revision, if it has missed nothing.
+//! Lets a watch start below the compacted revision, if it provably missed no event.
 //!
-//! etcd does not compact by default, so many programs never list their keys again after a cancelled watch. The leader's
-//! own compaction must not stop those whose keys were quiet.
+//! etcd does not compact by default, so many programs cannot recover from a watch that is cancelled as compacted. The leader here compacts automatically, and that must not break the watches whose keys did not change.
 //!
-//! A change between the start and the compacted revision leaves a trace. A put is still the key's version at that
-//! revision, unless a later change has replaced it. A delete is in the store until it is trimmed, and in the summary
-//! afterwards (`deletes`). So the check reads the keys first, and the summary last.
+//! Every change between the watch's start and the compacted revision leaves evidence. A put is still the key's version at the compacted revision, unless a later change has replaced it. A delete stays as a tombstone until it is trimmed, and then moves to the summary of deletes (`deletes.rs`). The check therefore reads the keys first and the summary last, so that it cannot miss a delete that is trimmed in between.
 
 use super::events::{Allowance, Filter};
 use super::range::upper_bound;
 use super::{Store, Version};
 use crate::types::Revision;
 
-/// The check of a watch that starts below the kept events.
+/// An incremental check that a watch starting at a compacted revision has missed no event.
 #[derive(Debug)]
 pub struct Resumption {
     start: Revision,
-    /// The compacted revision at its beginning. If that rises, the watch may need another check.
+    /// The compacted revision when the check began. If the store is compacted further meanwhile, the watch may need another check.
     compacted: Revision,
-    /// The first key that was not visited, after a pause.
+    /// The first key that was not visited, if the check has paused.
     next: Option<Box<[u8]>>,
+    /// A matching put at exactly the start revision, which can still be delivered.
     put: Option<Version>,
 }
 
-/// The verdict on such a watch.
+/// The result of checking whether a watch can start at a compacted revision.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Resumed {
-    /// It may have missed an event.
+    /// The watch may have missed an event, and must be cancelled as compacted.
     Missed,
-    /// It continues at revision `next`.
+    /// The watch has missed nothing, and continues at revision `next`.
     At {
         /// The first revision that the check has not covered.
         next: Revision,
-        /// Its only earlier event, which has the revision of its start. etcd's Go client resumes a watch without
-        /// events at the revision of its creation, which may be a put of its own key.
+        /// A put at the watch's start revision, which must be sent first. etcd's Go client resumes a watch that has had no events at the revision at which it was created, and that revision may be a put of the watched key.
         put: Option<Version>,
     },
 }
 
 impl Store {
-    /// Begins to check a watch from a compacted revision. Returns `None` if a client has asked for that compaction, or
-    /// the deletes since `start` are unknown.
+    /// Begins to check whether a watch can start at the compacted revision `start`. Returns `None` if it cannot, because a client requested that compaction, or the deletes since `start` are unknown.
     #[must_use]
     pub fn resumption(&self, start: Revision) -> Option<Resumption> {
         let compacted = self.compacted();
@@ -48,7 +44,7 @@ impl Store {
         is_covered.then_some(Resumption { start, compacted, next: None, put: None })
     }
 
-    /// Continues a check as far as the allowance goes. Returns the verdict at its end.
+    /// Continues the check until the budget is used up. Returns the outcome once the check is complete.
     pub fn resume_on(
         &self,
         check: &mut Resumption,
@@ -75,7 +71,7 @@ impl Store {
         verdict
     }
 
-    /// Returns whether the keys show no missed event, or `None` at a pause.
+    /// Returns whether the stored versions in the watched range show no missed event, or `None` if the check paused.
     fn check_keys(&self, check: &mut Resumption, filter: &Filter, until: u64) -> Option<bool> {
         if filter.range_end.is_empty() {
             return Some(
@@ -99,7 +95,7 @@ impl Store {
         check.next.is_none().then_some(is_quiet)
     }
 
-    /// Returns whether the compacted versions of a key show no event of the watch, or only one that it can be sent.
+    /// Returns whether a key has no version between the watch's start and the compacted revision. One put at exactly the start is allowed if it can still be delivered, and is saved in `check`.
     fn is_quiet(&self, newest: &Version, check: &mut Resumption, filter: &Filter) -> bool {
         let versions = self.versions_from(newest, check.start);
         let mut compacted = versions.take_while(|version| version.revision() <= self.compacted());

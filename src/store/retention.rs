@@ -1,6 +1,6 @@
-//! Keeps the books of the history: what may be read, what readers still need, and what was freed.
+//! Tracks the state of the history: which revisions are readable, which ones readers have pinned, how much was freed, and how much memory the rest takes.
 //!
-//! `history` frees the versions themselves, within the limits that [`Retention`] gives it.
+//! This module only does the accounting. `history.rs` frees the versions, within the limits that [`Retention`] computes.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::mem;
@@ -9,56 +9,56 @@ use super::spared::Spared;
 use super::{Reader, Version, Watched};
 use crate::types::Revision;
 
-/// The size of the history is known to one part in this many.
+/// The size of the history is sampled whenever it has grown by `1 / MARK_PARTS`, which bounds the error of size estimates.
 const MARK_PARTS: usize = 64;
 
-/// The bounds and the size of a store's history, and the readers that hold parts of it.
+/// The bounds and the size of a store's history, and the pins of the readers that still need parts of it.
 #[derive(Debug, Default)]
 pub(super) struct Retention {
     /// The first revision that may be read.
     pub(super) compacted: Revision,
-    /// The events before this revision are given up, even if they have the compacted revision.
+    /// Events before this revision are discarded, even those at the compacted revision, which are normally kept.
     pub(super) forgotten_before: Revision,
 
-    /// The least number of events that one trim visits.
+    /// The minimum number of events that one call of `Store::trim` visits.
     pub(super) steps: usize,
-    /// The number of events that were recorded since the last trim.
+    /// The number of events added since the last call of `Store::trim`.
     pub(super) recorded: usize,
-    /// The number of events that were trimmed.
+    /// The number of events that were ever removed from the queue. This is also the sequence number of the first remaining event.
     pub(super) trimmed: u64,
-    /// The number of first events whose replaced versions are freed.
+    /// The number of events at the front of the queue whose replaced versions have already been freed.
     pub(super) released: usize,
-    /// The last revision of which an event was freed.
+    /// The highest revision of any event that was removed from the queue.
     pub(super) last_trimmed: Revision,
-    /// The last revision of which a replaced version was freed.
+    /// The highest revision of any event still queued when its replaced version was freed. Previous values may be missing up to this revision.
     pub(super) last_released: Revision,
 
-    /// The memory that compaction can free.
+    /// The memory used by events and replaced versions, which a compaction can free.
     pub(super) history_bytes: usize,
-    /// The size of all history that was ever recorded.
+    /// The cumulative size of all history ever recorded, including the freed part.
     pub(super) recorded_bytes: usize,
-    /// Some revisions in ascending order, with `recorded_bytes` after each.
+    /// Samples of `recorded_bytes`, each taken at the end of a revision, in ascending order.
     marks: VecDeque<(Revision, usize)>,
 
     pub(super) watched: Option<Watched>,
-    /// The open views and holds.
+    /// The pins of all open views, holds and paused reads, by id.
     pub(super) pins: BTreeMap<u64, Pin>,
     last_pin: u64,
-    /// The versions that were trimmed under views of snapshots, by pin.
+    /// For each snapshot or backup view, by pin id: the trimmed versions that it has yet to read.
     pub(super) spared: BTreeMap<u64, Spared>,
-    /// The same for views that are over. Trimming frees them.
+    /// The pinned versions of views that were closed or cancelled. Trimming frees them incrementally.
     pub(super) unread: Vec<Spared>,
 }
 
-/// The versions that a view or a hold needs.
+/// Describes the part of the history that one reader needs, and that therefore must not be freed.
 #[derive(Debug)]
 pub(super) struct Pin {
-    /// The keys as they were at this revision are needed.
+    /// The reader needs the keys as they were at this revision.
     pub(super) from: Revision,
-    /// The events from this revision on are needed.
+    /// The reader needs the events from this revision on.
     pub(super) first_event: Revision,
     pub(super) reader: Reader,
-    /// The history that had been recorded up to `from`.
+    /// The value of `recorded_bytes` at revision `from`. Only history beyond it counts as retained by this pin.
     pub(super) since_bytes: usize,
 }
 
@@ -67,7 +67,7 @@ impl Retention {
         Retention { steps, marks: VecDeque::from([(Revision(0), 0)]), ..Retention::default() }
     }
 
-    /// Gives up a history with this many events, and ends all views. Returns the versions that those had.
+    /// Resets the accounting when a store with `events` events is cleared, and cancels all views. Returns their pinned versions, for the caller to free.
     pub(super) fn clear(&mut self, events: usize) -> Vec<Spared> {
         self.history_bytes = 0;
         self.released = 0;
@@ -82,8 +82,7 @@ impl Retention {
         self.compacted.max(self.forgotten_before)
     }
 
-    /// Asserts that trimming has freed nothing that may be read. No snapshot or entry can break these
-    /// rules, whatever its revisions are: the store derives each mark from its bound, and the bounds only rise.
+    /// Asserts that trimming has freed nothing that is still readable. No snapshot or log entry can trigger these assertions, whatever revisions it contains: each trim position is derived from its bound, and the bounds only rise.
     pub(super) fn assert_kept(&self, events: usize) {
         assert!(self.released <= events, "each released event is in the queue");
         assert!(self.spared.len() <= self.pins.len(), "versions are spared only for open views");
@@ -94,7 +93,7 @@ impl Retention {
         );
     }
 
-    /// Returns the first revision whose keys a reader needs, and the first whose events one needs.
+    /// Returns the limits for trimming: the oldest revision at which keys must stay readable, and the first revision whose events must be kept. Snapshot and backup views do not count, because they are handed the versions they need.
     pub(super) fn trim_limits(&self, first_watched: Revision) -> (Revision, Revision) {
         let held = self.pins.iter().filter(|(pin, _)| !self.spared.contains_key(pin));
         let floor = held.clone().fold(self.compacted, |floor, (_, pin)| floor.min(pin.from));
@@ -102,12 +101,12 @@ impl Retention {
         (floor.min(first_watched.prev()), first.min(first_watched))
     }
 
-    /// Returns the number of events that the next trim visits.
+    /// Returns the number of events that the next trim may visit, and resets the count of new events. Two steps per new event let trimming outpace the writes.
     pub(super) fn take_steps(&mut self) -> usize {
         self.steps.saturating_add(2 * mem::take(&mut self.recorded))
     }
 
-    /// Notes that the first event has left the queue.
+    /// Accounts for the removal of the first event from the queue, and hands it to the snapshot views that still need it.
     pub(super) fn event_trimmed(&mut self, event: &Version) {
         self.spared.values_mut().for_each(|it| it.event_trimmed(self.trimmed, event));
         self.trimmed += 1;
@@ -116,7 +115,7 @@ impl Retention {
         self.history_bytes -= size_of::<Version>();
     }
 
-    /// Notes that the store frees a version, which was outdated at revision `until`.
+    /// Accounts for freeing a version that was replaced at revision `until`, and hands it to the snapshot views that still need it.
     pub(super) fn version_freed(&mut self, version: &Version, until: Revision) {
         self.history_bytes -= version.memory_bytes();
         self.spared.values_mut().for_each(|it| it.version_freed(version, until));
@@ -127,8 +126,10 @@ impl Retention {
         self.recorded_bytes += bytes;
     }
 
-    /// Notes that all versions up to `revision` are recorded, and no later one.
+    /// Samples the size of the history at `revision`, if it has grown enough since the last sample, and drops compacted samples. Must be called when all versions up to `revision` are recorded, and no later ones.
     pub(super) fn mark(&mut self, revision: Revision) {
+        debug_assert!(!self.marks.is_empty(), "there is always a sample to compare with");
+
         let since = |at: usize| self.recorded_bytes - self.marks[at].1;
         let step_bytes = if revision == self.compacted { 0 } else { since(0) / MARK_PARTS };
         if since(self.marks.len() - 1) > step_bytes {
@@ -139,13 +140,13 @@ impl Retention {
         }
     }
 
-    /// Returns the size of the history that was recorded at the last mark up to `revision`.
+    /// Returns the cumulative history size at the last sample at or before `revision`.
     pub(super) fn marked_bytes(&self, revision: Revision) -> usize {
         let after = self.marks.partition_point(|(marked, _)| *marked <= revision);
         self.marks[after.saturating_sub(1)].1
     }
 
-    /// Returns the first marked revision at which at least `bytes` were recorded.
+    /// Returns the first sampled revision at which the cumulative history size was at least `bytes`.
     pub(super) fn first_mark_from(&self, bytes: usize) -> Option<Revision> {
         let first = self.marks.partition_point(|(_, at_bytes)| *at_bytes < bytes);
         self.marks.get(first).map(|(revision, _)| *revision)
@@ -162,7 +163,7 @@ impl Retention {
         self.unread.extend(self.spared.remove(&pin));
     }
 
-    /// Ends the views of readers up to `last` that keep at least `max_bytes` of the `compacted_bytes`.
+    /// Cancels the pins of reader kinds up to `last` that retain at least `max_bytes` of compacted history. `compacted_bytes` is the cumulative history size at the compacted revision.
     pub(super) fn end_views(&mut self, last: Reader, max_bytes: usize, compacted_bytes: usize) {
         self.pins.retain(|id, pin| {
             let held_bytes = compacted_bytes.saturating_sub(pin.since_bytes);

@@ -1,29 +1,28 @@
-//! Visits the keys of a range in steps, for callers that sum or search them and keep no versions.
+//! Visits the keys of a range incrementally, for callers that aggregate or search them and do not keep the versions.
 
 use super::meter::VISIT_BYTES;
 use super::range::upper_bound;
 use super::{Store, StoreError, Version};
 use crate::types::Revision;
 
-/// The keys that are left to visit. A scan pins nothing, so it needs no end.
+/// The position of an incremental scan over a range. A scan pins no versions, so it can simply be dropped.
 #[derive(Debug)]
 pub struct Scan {
     /// The first key that was not visited.
     pub next: Vec<u8>,
     /// The end of the range, or a zero byte if it has none.
     pub range_end: Vec<u8>,
-    /// With `None`, each step reads the present of its own time.
+    /// The revision to read at. With `None`, each step reads the revision that is current at that step.
     pub revision: Option<Revision>,
-    /// The most times that the visitor reads each byte of a key.
+    /// The maximum number of times that the visitor reads each byte of a key. It scales the work charged per key.
     pub passes: usize,
 }
 
 impl Store {
-    /// Passes the next keys to `visit`, for about `max_work`. Returns true at the end of the range. If
-    /// `visit` returns false, the step ends, and that key stays the next one.
+    /// Calls `visit` for the next keys, for about `max_work`. Returns true at the end of the range. If `visit` returns false, this step ends, and the next step begins with the same key.
     ///
     /// # Errors
-    /// When the revision is not kept or does not exist yet.
+    /// When the revision is compacted or does not exist yet.
     pub fn scan(
         &self,
         scan: &mut Scan,
@@ -32,17 +31,20 @@ impl Store {
     ) -> Result<bool, StoreError> {
         scan.revision.map(|revision| self.check_revision(revision)).transpose()?;
         let revision = scan.revision.unwrap_or(self.revision);
-        // A comparison with the end loads the version, so it comes after the prefetch.
+
+        // Test the end of the range after the prefetch, because the comparison loads the version from memory.
         let end = upper_bound(&scan.range_end);
         let keys = self
             .prefetched(self.order().range_at(&scan.next, None, revision), revision)
             .take_while(|newest| end.is_none_or(|end| newest.key() < end));
+
         let mut declined = None;
         let paused = self.work.walk(keys, self.work.after(max_work), |newest| {
             self.work.charge(newest.key().len() * scan.passes / VISIT_BYTES);
             declined = self.at(newest, revision).filter(|version| !visit(version));
             declined.is_none()
         });
+
         let Some(next) = paused.or(declined).map(|it| it.key().to_vec()) else { return Ok(true) };
         scan.next = next;
         Ok(false)

@@ -1,19 +1,16 @@
-//! Builds the order once, for a store that is filled with scattered keys while it has no reader.
+//! Builds the sorted index in one bulk sort, for a store that is recovering and has no readers yet.
 //!
-//! A snapshot has its history in the order of the revisions, and so has the log. Inserting millions of such keys into
-//! the order takes several times as long as sorting them. So a recovering store [gives its order up](Store::defer_order),
-//! keeps only the table current, and sorts the table's keys at the end:
+//! Snapshots and the log contain the history in revision order, so the keys arrive in random order. Inserting millions of them into the index one by one takes several times as long as sorting them. A recovering store therefore [drops its index](Store::defer_order), updates only the hash table, and runs a sample sort at the end:
 //!
 //! ```text
-//!   sample       the first keys of the table are random ones, and give the bounds of equal buckets
-//!   distribute   slot by slot, each version goes to its bucket, with the bytes that rank it there
-//!   sort         bucket by bucket, by those ranks, and then to the end of the new order
+//!   sample       the first keys of the hash table are a random sample, and give the bucket bounds
+//!   distribute   each version goes to its bucket, with a rank: the first bytes that can differ there
+//!   sort         each bucket is sorted by rank, and appended to the new index
 //! ```
 //!
-//! Most of the time goes to the cache miss for each key. So a key is loaded only once, unless its rank is tied.
+//! Most of the time is spent on one cache miss per key. A key is therefore loaded only once, unless its rank ties with another.
 //!
-//! The caller takes these [steps](Store::sort) before it admits readers, and applies no command meanwhile. A reader
-//! that comes earlier is served too, but it waits for all remaining steps at once.
+//! The caller runs these [steps](Store::sort) before it admits readers, and applies no command meanwhile. A reader that arrives earlier is still served, but it blocks until all remaining steps are done.
 
 use std::hint::select_unpredictable;
 
@@ -23,51 +20,51 @@ use super::prefetch::{Batch, PREFETCH_KEYS};
 use super::{Garbage, Store, Table, Version};
 use crate::types::Revision;
 
-/// The mean size of a bucket. Sorting it takes a fraction of a millisecond.
+/// The average number of keys in a bucket. Sorting one bucket takes a fraction of a millisecond.
 const BUCKET_KEYS: usize = if cfg!(test) { 300 } else { 4 << 10 };
-/// The most buckets. Their samples are sorted in one step.
+/// The maximum number of buckets. It is bounded because the samples for all buckets are sorted in one step.
 const MAX_BUCKETS: usize = 2 << 10;
-/// The keys that are sampled for each bucket. Few buckets then have over three times the mean size.
+/// The number of sampled keys per bucket. With this many, few buckets exceed three times the average size.
 const SAMPLED_KEYS: usize = 4;
-/// Distributing or sorting this many short keys counts as a unit of work.
+/// Distributing or sorting this many short keys costs one work unit.
 const SORTED_KEYS: usize = 4;
-/// Sorting this many keys takes less time than inserting one.
+/// Inserting one key into the index takes longer than bulk-sorting this many keys.
 const INSERT_COST: usize = 3;
-/// The bit of a rank that marks a version without a value.
+/// The lowest bit of a rank is set if the version is a tombstone.
 const DELETED: u64 = 1;
 
-/// An order that is being built. The table must not change meanwhile.
+/// The state of an incremental bulk sort that builds the sorted index from the hash table. The table must not change meanwhile.
 #[derive(Debug, Default)]
 pub(super) struct Sorting {
-    /// In the order of their keys.
+    /// The buckets, in key order.
     buckets: Vec<Bucket>,
-    /// The start that the bounds of all buckets but the first have in common.
+    /// The prefix shared by the lower bounds of all buckets except the first.
     prefix: Box<[u8]>,
-    /// The [outline](Sorting::outline) of the bound of each bucket.
+    /// The [abbreviated form](Sorting::outline) of each bucket's lower bound.
     outlines: Vec<u128>,
-    /// The first slot of the table that is not distributed.
+    /// The first segment of the hash table that is not distributed to the buckets yet.
     next_slot: usize,
-    /// The first bucket that is not sorted.
+    /// The first bucket that is not sorted yet.
     next_bucket: usize,
-    /// The latest revision of the distributed versions.
+    /// The highest revision among the distributed versions.
     revision: Revision,
     order: Order,
 }
 
 #[derive(Debug)]
 struct Bucket {
-    /// The least key that it may have. That of the first bucket is empty.
+    /// The inclusive lower bound of the bucket's keys. It is empty for the first bucket.
     bound: Box<[u8]>,
-    /// The number of first bytes that all its keys have in common.
+    /// The length of the prefix that all keys in the bucket share.
     shared: usize,
-    /// Each version with its rank: the bytes after the shared ones, with [`DELETED`] in place of their last bit.
+    /// Each version with its rank: the eight key bytes after the shared prefix, with the last bit replaced by the [`DELETED`] flag.
     versions: Vec<(u64, Version)>,
 }
 
 impl Store {
-    /// Notes that about `coming` new keys will be added before the first read. Gives the order up if it is
-    /// cheaper to sort all keys afterwards, and returns it to be freed. That happens at most once after the store was
-    /// emptied, and only after `min_keys` scattered inserts: ascending keys are faster to insert than to sort.
+    /// Drops the sorted index if about `coming` new keys will be added before the first read, and one bulk sort afterwards is cheaper than inserting them. Returns the dropped index, for the caller to free.
+    ///
+    /// This happens at most once after the store was cleared. It also requires `min_keys` scattered inserts first, because ascending keys are faster to insert than to sort.
     pub fn defer_order(&mut self, coming: usize, min_keys: usize) -> Option<Garbage> {
         let is_cheaper = self.order.get()?.scatter() >= min_keys
             && coming.saturating_mul(INSERT_COST) >= self.len();
@@ -78,19 +75,19 @@ impl Store {
         Some(Garbage { order: self.order.take()?, ..Garbage::default() })
     }
 
-    /// Returns whether ranges can be read without a sort.
+    /// Returns whether the sorted index exists, so that ranges can be read without building it first.
     #[must_use]
     pub fn is_ordered(&self) -> bool {
         self.order.get().is_some()
     }
 
-    /// Returns whether a sort has begun and not ended.
+    /// Returns whether the sorted index is currently being built.
     #[must_use]
     pub fn is_sorting(&self) -> bool {
         self.sorting.borrow().is_some()
     }
 
-    /// Begins to build the order, if it is missing. The store keeps it from then on.
+    /// Begins to build the sorted index if it is missing, and prevents it from being deferred again.
     pub fn need_order(&mut self) {
         self.keeps_order = true;
         if !self.is_ordered() {
@@ -98,7 +95,7 @@ impl Store {
         }
     }
 
-    /// Continues a sort until the work reaches `until`. Returns false if it has not ended.
+    /// Continues to build the sorted index until the work meter reaches `until`. Returns true if the build is complete, or none was in progress.
     pub fn sort(&mut self, until: u64) -> bool {
         let Some(sorting) = self.sorting.get_mut() else { return true };
         while sorting.step(&self.newest, &self.work) {
@@ -111,7 +108,7 @@ impl Store {
         true
     }
 
-    /// Returns the order. If it is missing, it is built at once.
+    /// Returns the sorted index. If it is missing, builds it first, without pausing.
     pub(super) fn order(&self) -> &Order {
         self.order.get_or_init(|| {
             let mut sorting = self.sorting.take().unwrap_or_else(|| Sorting::new(&self.newest));
@@ -120,10 +117,10 @@ impl Store {
         })
     }
 
-    /// Returns the order, if there is one, to repeat a change of the table in it.
+    /// Returns the sorted index, if it exists, so that the caller can mirror a change of the hash table in it.
     pub(super) fn order_mut(&mut self) -> Option<&mut Order> {
         if !self.is_ordered() {
-            // A sort that has begun would miss the change.
+            // A build in progress would miss the caller's change, so discard it.
             *self.sorting.get_mut() = None;
         }
         self.order.get_mut()
@@ -142,7 +139,7 @@ impl Sorting {
         let mut sorting =
             Sorting { prefix: prefix.unwrap_or_default().into(), ..Sorting::default() };
 
-        // All keys between two bounds begin with the bytes that those have in common.
+        // Every key between two bounds starts with the common prefix of those bounds, so ranks can skip that prefix.
         let bounds = [&[][..]].into_iter().chain(later.iter().copied());
         for (number, bound) in bounds.enumerate() {
             let shared = later.get(number).map_or(0, |upper| common(bound, upper).len());
@@ -152,7 +149,7 @@ impl Sorting {
         sorting
     }
 
-    /// Returns a number that is not greater than that of any later key. It mostly suffices to find the bucket.
+    /// Abbreviates a key to the 16 bytes after the common prefix. A greater key never gives a smaller number, so comparing these usually suffices to find the bucket.
     fn outline(&self, key: &[u8]) -> u128 {
         match key.strip_prefix(&*self.prefix) {
             Some(rest) => u128::from_be_bytes(padded(rest)),
@@ -161,7 +158,7 @@ impl Sorting {
         }
     }
 
-    /// Distributes a slot of the table, or sorts a bucket. Returns false if the order is complete.
+    /// Distributes one segment of the hash table to the buckets or, after the last segment, sorts one bucket. Returns false once the index is complete.
     fn step(&mut self, table: &Table<Version>, meter: &Meter) -> bool {
         if let Some(mut versions) = table.slot(self.next_slot) {
             self.next_slot += 1;
@@ -185,7 +182,7 @@ impl Sorting {
         let search = |version: &&Version| (self.outline(version.key()), 0);
         let mut searches: Batch<(u128, usize)> = versions.iter().map(search).collect();
 
-        // Each comparison of a binary search waits for the one before. So all searches take each step together.
+        // Each step of a binary search depends on the previous one. Run the searches for the whole batch in lockstep, so that the CPU can overlap them.
         let mut left = self.buckets.len();
         while left > 1 {
             let half = left / 2;
@@ -212,7 +209,7 @@ impl Sorting {
         meter.charge(versions.len().div_ceil(SORTED_KEYS).max(key_bytes / VISIT_BYTES));
     }
 
-    /// Frees some versions of a sort that is given up. Returns false if none are left.
+    /// Frees a part of an abandoned build. Returns false if nothing is left.
     pub(super) fn free_some(&mut self) -> bool {
         self.buckets.pop().is_some() || self.order.free_some()
     }
@@ -223,6 +220,7 @@ fn sorted(mut versions: Vec<(u64, Version)>, meter: &Meter) -> Vec<(u64, Version
     meter.charge(versions.len().div_ceil(SORTED_KEYS));
     versions.sort_unstable_by_key(|(rank, _)| *rank);
 
+    // Only versions with equal ranks need their full keys compared. The tombstone bit is ignored.
     let runs = versions.chunk_by_mut(|(one, _), (other, _)| one | DELETED == other | DELETED);
     for tied in runs.filter(|run| run.len() > 1) {
         meter.charge(tied.len());
@@ -232,12 +230,12 @@ fn sorted(mut versions: Vec<(u64, Version)>, meter: &Meter) -> Vec<(u64, Version
     versions
 }
 
-/// Returns the start that two keys have in common.
+/// Returns the longest common prefix of two keys.
 pub(super) fn common<'a>(one: &'a [u8], other: &[u8]) -> &'a [u8] {
     &one[..one.iter().zip(other).take_while(|(one, other)| one == other).count()]
 }
 
-/// Returns the first bytes, with zeros for missing ones.
+/// Returns the first `N` bytes, padded with zeros if there are fewer.
 fn padded<const N: usize>(bytes: &[u8]) -> [u8; N] {
     let with_zeros = || std::array::from_fn(|at| bytes.get(at).copied().unwrap_or(0));
     bytes.first_chunk().copied().unwrap_or_else(with_zeros)

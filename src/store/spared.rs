@@ -1,10 +1,8 @@
-//! Keeps the compacted versions that the view of a snapshot or a backup has yet to read.
+//! Keeps the compacted versions that a running snapshot or backup has yet to read.
 //!
-//! Such a view lasts long, and needs few of the versions that are written meanwhile. So the store trims as
-//! if it were not there, and hands those few over. Each is freed as soon as the view has read it.
+//! A snapshot's view is long-lived, but needs few of the versions that are written while it is open. Pinning the whole history would waste memory. So the store trims as if the view did not exist, and hands over only the versions that the view still needs. Each is freed as soon as the view has read it.
 //!
-//! A slow client of a backup makes these versions pile up. A member that lacks the memory for them ends the
-//! backup (`replica/capacity/memory.rs`).
+//! If a client downloads a backup slowly, these versions accumulate. A member that runs short of memory cancels the backup (`replica/capacity/memory.rs`).
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -14,34 +12,34 @@ use super::queue::Queue;
 use super::{Store, Version};
 use crate::types::Revision;
 
-/// The unread part of a view, and those of its versions that the store has given up.
+/// The read position of a snapshot or backup view, and the unread versions that the store has already trimmed.
 #[derive(Debug, Default)]
 pub(super) struct Spared {
-    /// The view has the keys as they were at this revision.
+    /// The view returns the keys as they were at this revision.
     pub(super) revision: Revision,
-    /// The revisions whose events follow the keys.
+    /// The revisions whose events the view returns after the keys.
     pub(super) history: Range<Revision>,
     /// The first unread key, or `None` after the last one.
     pub(super) next_key: Option<Vec<u8>>,
-    /// The number of the first unread event.
+    /// The sequence number of the first unread event.
     pub(super) next_event: u64,
     pub(super) keys: BTreeSet<ByKey>,
     pub(super) events: Queue<Version>,
-    /// The memory that the end of the view would free.
+    /// The memory that closing the view would free.
     pub(super) bytes: usize,
-    /// The reader keeps all pages until it closes the view.
+    /// True if the reader keeps all pages until it closes the view, so that reading a version does not free it.
     pub(super) is_retained: bool,
 }
 
 impl Spared {
-    /// Takes the event with this number from the store, if the view needs it.
+    /// Keeps an event that the store has trimmed, if the view has yet to read it. `number` is the event's sequence number.
     pub(super) fn event_trimmed(&mut self, number: u64, event: &Version) {
         if number >= self.next_event && self.history.contains(&event.revision()) {
             self.events.push_back(event.clone());
         }
     }
 
-    /// Takes a version that the store frees, if the view needs it. It was outdated at revision `until`.
+    /// Keeps a version that the store is freeing, if the view has yet to read it, and accounts for its memory. The version was replaced at revision `until`.
     pub(super) fn version_freed(&mut self, version: &Version, until: Revision) {
         let is_unread = if self.history.contains(&version.revision()) {
             self.has_event_of(version)
@@ -56,7 +54,7 @@ impl Spared {
         }
     }
 
-    /// Returns whether events of this version's revision are here.
+    /// Returns whether the revision of `version` is within the range of the events kept here.
     pub(super) fn has_event_of(&self, version: &Version) -> bool {
         let ends = self.events.get(0).zip(self.events.back());
         ends.is_some_and(|(first, last)| {
@@ -64,13 +62,13 @@ impl Spared {
         })
     }
 
-    /// Reads the first key, unless it comes after `limit`.
+    /// Takes the first kept key, unless it sorts after `limit`.
     pub(super) fn take_key(&mut self, limit: Option<&[u8]>) -> Option<Version> {
         self.keys.first().filter(|first| limit.is_none_or(|limit| first.0.key() <= limit))?;
         self.keys.pop_first().map(|key| key.0).inspect(|version| self.discount(version))
     }
 
-    /// Reads the first event.
+    /// Takes the first kept event. Its memory was only counted here if the store no longer has that version.
     pub(super) fn take_event(&mut self, store: &Store) -> Option<Version> {
         let event = self.events.pop_front_if(|_| true)?;
         let kept = store.version_from(event.key(), event.revision());
@@ -80,6 +78,7 @@ impl Spared {
         Some(event)
     }
 
+    /// Subtracts a version that the view has read from the pinned memory.
     fn discount(&mut self, version: &Version) {
         if !self.is_retained {
             self.bytes = self.bytes.saturating_sub(version.memory_bytes());
@@ -87,7 +86,7 @@ impl Spared {
     }
 }
 
-/// Frees a version of views that are over. Returns false if none is left.
+/// Frees one version left by a closed or cancelled view. Returns false if none is left.
 pub(super) fn free_one(unread: &mut Vec<Spared>) -> bool {
     let Some(last) = unread.last_mut() else { return false };
     if last.keys.pop_first().is_none() && last.events.pop_front_if(|_| true).is_none() {

@@ -1,10 +1,10 @@
-//! Implements a hash table of many slots, each a separate table.
+//! A hash table that is split into many independent segments, so that growing it never rehashes more than a small part.
 //!
 //! ```text
-//!  key --foldhash--> hash --its middle bits--> slot --its other bits--> element
+//!  key --foldhash--> hash --its middle bits--> segment --its other bits--> element
 //! ```
 //!
-//! A single table of seven million keys would block the executor for seconds when it grows.
+//! Growing a single table of seven million keys would block the executor for seconds.
 
 use std::hash::BuildHasher;
 use std::hint::black_box;
@@ -17,23 +17,22 @@ use super::Garbage;
 use super::prefetch::{self, Batch, PREFETCH_KEYS};
 use super::version::{StateHash, Version};
 
-/// Few enough to stay in the processor's cache. With ten million keys, a slot grows in a fraction of
-/// a millisecond.
+/// The number of segments. It is small enough for their headers to stay in the CPU cache, and large enough that a segment grows in a fraction of a millisecond with ten million keys.
 const SLOTS: usize = 2 << 10;
-/// A table is mostly over 40% full, so one of this many buckets usually has an element.
+/// The number of buckets to probe for an occupied one. A segment is usually over 40% full, so this many mostly suffice.
 const NEARBY_BUCKETS: usize = 4;
 
-/// The hash of a key. It is the same in all tables with one seed.
+/// The hash of a key. It is valid for all tables that have the same seed.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct KeyHash(u64);
 
-/// An element of a [`Table`].
+/// An element that contains its own key, and can be stored in a [`Table`].
 pub trait Keyed {
-    /// Returns the key, which never changes.
+    /// Returns the key, which must not change while the element is in a table.
     fn key(&self) -> &[u8];
 }
 
-/// Elements by their keys.
+/// A segmented hash table of elements that contain their own keys.
 #[derive(Debug)]
 pub struct Table<T> {
     slots: Box<[HashTable<T>; SLOTS]>,
@@ -47,15 +46,14 @@ impl Keyed for Version {
 }
 
 impl<T: Keyed> Table<T> {
-    /// Creates an empty table. `hash_seed` only affects the places of elements in memory. A seed
-    /// that clients don't know keeps them from causing collisions.
+    /// Creates an empty table. `hash_seed` affects only the memory layout. It should be unknown to clients, so that they cannot provoke collisions.
     #[must_use]
     pub fn new(hash_seed: u64) -> Table<T> {
         let slots = Box::new([const { HashTable::new() }; SLOTS]);
         Table { slots, hasher: FixedState::with_seed(hash_seed) }
     }
 
-    /// Returns the element of a key.
+    /// Returns the element with this key.
     #[must_use]
     pub fn get(&self, key: &[u8]) -> Option<&T> {
         let KeyHash(hash) = self.hash(key);
@@ -69,12 +67,12 @@ impl<T: Keyed> Table<T> {
         self.slots.iter().map(HashTable::len).sum()
     }
 
-    /// Returns all elements, in an order that has nothing to do with that of their keys.
+    /// Returns all elements, in an order that is unrelated to key order.
     pub(super) fn iter(&self) -> impl Iterator<Item = &T> {
         self.slots.iter().flatten()
     }
 
-    /// Returns the elements of a slot, or `None` beyond the last one.
+    /// Returns the elements of segment `number`, or `None` if there is no such segment.
     pub(super) fn slot(&self, number: usize) -> Option<impl ExactSizeIterator<Item = &T>> {
         self.slots.get(number).map(HashTable::iter)
     }
@@ -90,8 +88,7 @@ impl<T: Keyed> Table<T> {
         keys.take(PREFETCH_KEYS).map(|key| self.hash(key)).collect()
     }
 
-    /// Returns the elements with these hashes, and asks for their buckets. It reads none of them, so a few may
-    /// be those of other keys.
+    /// Returns the likely element for each hash, and prefetches its bucket. Keys are not compared, because that would load them, so a few elements may belong to other keys.
     pub(super) fn candidates(&self, hashes: &[KeyHash]) -> Batch<&T> {
         let candidate = |&KeyHash(hash): &KeyHash| self.slots[slot_of(hash)].find(hash, |_| true);
         hashes
@@ -101,8 +98,7 @@ impl<T: Keyed> Table<T> {
             .collect()
     }
 
-    /// Asks for the buckets that new elements with these hashes will take. Only a full bucket tells its address, so
-    /// this asks for one nearby, which mostly has the same cache line.
+    /// Prefetches the buckets into which new elements with these hashes will be inserted. hashbrown exposes only the addresses of occupied buckets, so this prefetches a nearby one, which is usually in the same cache line.
     pub(super) fn prefetch_vacancies(&self, hashes: &[KeyHash]) {
         for &KeyHash(hash) in hashes {
             let slot = &self.slots[slot_of(hash)];
@@ -119,7 +115,7 @@ impl<T: Keyed> Table<T> {
         self.slots[slot_of(hash)].find_mut(hash, |element| element.key() == key)
     }
 
-    /// Adds an element, and returns the one that its key had before.
+    /// Inserts an element, and returns the previous element with the same key.
     pub(super) fn insert(&mut self, hash: KeyHash, element: T) -> Option<T> {
         fill(self.entry(hash, element.key()), element)
     }
@@ -129,13 +125,13 @@ impl<T: Keyed> Table<T> {
         let rehash = |other: &T| self.hasher.hash_one(other.key());
         let slot = &mut self.slots[slot_of(hash)];
         if slot.len() == slot.capacity() {
-            // A slot that grows reads all of its keys again.
+            // The segment may grow and rehash all its keys. Load them in a tight loop first, so that their cache misses overlap.
             touch(slot.iter());
         }
         slot.entry(hash, |other| other.key() == key, rehash)
     }
 
-    /// Prepares the empty slots for many elements.
+    /// Reserves capacity for a total of `elements` elements. Only empty segments are resized, so nothing is rehashed.
     pub(super) fn reserve(&mut self, elements: usize) {
         let each = elements / self.slots.len();
         if each > 1 {
@@ -150,20 +146,20 @@ impl<T: Keyed> Table<T> {
         let slot = &mut self.slots[slot_of(hash)];
         let (removed, _) = slot.find_entry(hash, |element| element.key() == key).ok()?.remove();
 
-        // The capacity would hide the waste: the tombstones of removed keys lower it.
+        // Shrink based on the bucket count. `capacity` would hide the waste, because the markers of removed entries lower it.
         if slot.num_buckets() > 4 * (slot.len() + 2) {
             slot.shrink_to(slot.len() * 3 / 2, |other| self.hasher.hash_one(other.key()));
         }
         Some(removed)
     }
 
-    /// Removes all elements. Returns the slots that had some.
+    /// Removes all elements. Returns the non-empty segments, so that the caller can free them one by one.
     pub(super) fn take_slots(&mut self) -> Vec<HashTable<T>> {
         let filled = self.slots.iter_mut().filter(|slot| !slot.is_empty());
         filled.map(std::mem::take).collect()
     }
 
-    /// Returns the hash for a look-up of `key`.
+    /// Unwraps a precomputed hash. Debug builds verify that it belongs to `key`.
     fn checked(&self, KeyHash(hash): KeyHash, key: &[u8]) -> u64 {
         debug_assert_eq!(hash, self.hasher.hash_one(key), "the hash is that of the key");
         #[cfg(test)]
@@ -173,12 +169,12 @@ impl<T: Keyed> Table<T> {
 }
 
 impl Table<Version> {
-    /// Speeds up look-ups of the first [`PREFETCH_KEYS`] keys that follow soon.
+    /// Prefetches the memory for looking up the first [`PREFETCH_KEYS`] of `keys`.
     pub fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
         self.candidates(&self.hash_batch(keys)).iter().for_each(|version| version.prefetch());
     }
 
-    /// Applies a change of the store to a copy of a part of it.
+    /// Applies a version published by the store to a worker's shard. A tombstone removes the key, because shards keep no history.
     pub fn copy(&mut self, version: Version) {
         let hash = self.hash(version.key());
         match version.is_deleted() {
@@ -187,12 +183,12 @@ impl Table<Version> {
         }
     }
 
-    /// Removes all versions.
+    /// Removes all versions, and returns them to be freed incrementally.
     pub fn clear(&mut self) -> Garbage {
         Garbage { newest: self.take_slots(), ..Garbage::default() }
     }
 
-    /// Returns the hash of all keys with a value. Reads every byte.
+    /// Returns the hash of all live keys and their values. It reads every byte, so it is slow.
     #[must_use]
     pub fn state_hash(&self) -> StateHash {
         let versions = self.iter().filter(|version| !version.is_deleted());
@@ -200,7 +196,7 @@ impl Table<Version> {
     }
 }
 
-/// Puts an element into the entry of its key, and returns the one that was there.
+/// Stores `element` in a table entry, and returns the element that was there before.
 pub(super) fn fill<T>(entry: Entry<'_, T>, element: T) -> Option<T> {
     match entry {
         Entry::Occupied(mut occupied) => Some(std::mem::replace(occupied.get_mut(), element)),
@@ -211,12 +207,12 @@ pub(super) fn fill<T>(entry: Entry<'_, T>, element: T) -> Option<T> {
     }
 }
 
-/// Brings the keys of elements into the cache.
+/// Reads the key of each element, to bring it into the CPU cache.
 fn touch<'a, T: Keyed + 'a>(elements: impl Iterator<Item = &'a T>) {
     black_box(elements.map(|element| element.key().len()).sum::<usize>());
 }
 
-/// hashbrown uses the lowest and the highest bits of a hash.
+/// Selects a segment by the middle bits of the hash, because hashbrown uses the lowest and the highest bits within the segment.
 fn slot_of(hash: u64) -> usize {
     (hash >> 40) as usize % SLOTS
 }

@@ -1,4 +1,4 @@
-//! Properties of the store. The simulator compares its answers with those of a simple model.
+//! Unit and property tests of the store. In addition, the simulator compares the store's responses with those of a simple model.
 
 mod imported;
 mod limits;
@@ -56,8 +56,7 @@ fn all_at(store: &mut Store, revision: u64) -> Result<RangeResponse, StoreError>
     Ok(reading.response())
 }
 
-/// Returns the number of keys that a transaction is charged for, or `None` if that refuses it. It
-/// pauses at every opportunity.
+/// Returns the number of key visits that a transaction is charged for, or `None` if it is rejected. Planning pauses at every opportunity, which must not affect the charge.
 fn charge(store: &Store, request: TxnRequest) -> Option<usize> {
     let mut deciding = decide::Deciding::new(request, false, store);
     while !deciding.advance(store, 0).ok()? {}
@@ -68,7 +67,7 @@ fn keys(response: &RangeResponse) -> Vec<&[u8]> {
     response.kvs.iter().map(|item| &item.key[..]).collect()
 }
 
-/// Copies a store through a snapshot with small pages.
+/// Copies a store by writing a snapshot in small pages, and loading it into a new store.
 fn restored(store: &mut Store) -> Store {
     let mut copy = Store::new(2, false, 2);
     copy.restore(store.revision(), store.history_start());
@@ -336,7 +335,7 @@ fn quota(prefix: &[u8], limit_bytes: u64) -> Command {
     Command::Quota(Quota { prefix: Bytes::copy_from_slice(prefix), limit_bytes })
 }
 
-/// Returns a transaction that puts a key in one inner transaction, and deletes it in the next.
+/// Returns a transaction that puts a key in one nested transaction, and deletes it in the next.
 fn put_then_delete(key: u8) -> Command {
     let key = Bytes::from(vec![key]);
     let put = Request::RequestPut(PutRequest { key: key.clone(), ..PutRequest::default() });
@@ -356,7 +355,7 @@ proptest! {
         trimmed in 0usize..40,
     ) {
         let mut store = Store::new(1, false, 2);
-        // The first format has no transactions.
+        // The first format has no transactions, so leave them out before the upgrade.
         let first = first.iter().filter(|command| !matches!(command, Command::Txn(_)));
         first.for_each(|command| drop(store.apply(command)));
         let first_copy = restored(&mut store);
@@ -435,7 +434,7 @@ let mut lazy = upgraded();
         store.apply(&set("last", ""));
         store.apply(&Command::Compact(store.revision()));
         while store.trim() {}
-        // The event of the compacted revision can still be read.
+        // One event remains: that of the compacted revision, at which a watch may still start.
         prop_assert_eq!((store.events.len(), store.history_bytes()), (1, size_of::<Version>()));
         let all = all_at(&mut store, 0).expect("the present can be read").kvs;
         let is_live = |version: &Version| store.get(version.key()) == Some(version);

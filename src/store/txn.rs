@@ -1,7 +1,6 @@
-//! Executes etcd's transactions, once they are decided (`decide`). Execution cannot fail.
+//! Executes etcd transactions after they have been planned (`decide.rs`). Planning has checked everything, so execution cannot fail.
 //!
-//! It may pause between two operations, and within one on a range. All writes have the next
-//! revision, and the store moves to it after the last one. So readers see all of them or none.
+//! Execution may pause between two operations, and within an operation on a range. All writes get the next revision, and the store advances to that revision only after the last write. Readers therefore see all of the writes or none.
 
 use std::collections::VecDeque;
 
@@ -20,12 +19,12 @@ use crate::proto::etcdserverpb::{
 use crate::proto::mvccpb::KeyValue;
 use crate::types::Revision;
 
-/// The most keys that one step of a delete visits.
+/// The maximum number of keys that one step of a delete visits.
 pub(super) const DELETE_KEYS: usize = 256;
-/// The size of the keys that one step adds to a response.
+/// The encoded size of the results that one step adds to a response.
 const RESPONSE_STEP_BYTES: usize = 8 << 10;
 
-/// A transaction from its compares to its response.
+/// A transaction in progress. It is first planned and then executed, and can pause in both phases.
 #[derive(Debug)]
 pub(super) enum Transaction {
     Deciding(Deciding),
@@ -35,39 +34,39 @@ pub(super) enum Transaction {
 /// A transaction that is being executed.
 #[derive(Debug)]
 pub(super) struct Execution {
-    /// The revision that its reads see: that of its writes, after the first one.
+    /// The revision at which reads see the store. After the first write it is the revision of the writes, so that later reads see them.
     revision: Revision,
     /// False if no client waits for the response on this member.
     responds: bool,
     plan: VecDeque<Step>,
-    /// The response so far of the innermost open transaction.
+    /// The partial response of the innermost transaction that is being executed.
     response: Option<TxnResponse>,
-    /// Those of the transactions that contain it, outermost first.
+    /// The partial responses of the enclosing transactions, outermost first.
     outer: Vec<TxnResponse>,
 }
 
-/// A step of the plan of a transaction. An unfinished operation puts its next step first.
+/// One step in the plan of a transaction. An operation that is not finished pushes its continuation to the front of the plan.
 #[derive(Debug)]
 pub(super) enum Step {
-    /// Opens the transaction, or one in it.
+    /// Starts the response of the transaction, or of a nested one.
     Begin {
         succeeded: bool,
     },
     End,
     Put(PutRequest),
     Delete(DeleteRangeRequest),
-    /// Deletes the rest of a range, and adds to the response so far.
+    /// Continues a range delete: the remaining range, and the partial response.
     Deleting(DeleteRangeRequest, Box<DeleteRangeResponse>),
     Range(RangeRequest),
     /// Adds an empty response for a range that the caller reads itself.
     OmittedRange,
-    /// Visits the rest of a range.
+    /// Continues a range read.
     Reading(Box<Reading>),
-    /// Adds the versions of a complete read to the keys of the response so far.
+    /// Converts the results of a completed read to messages, and appends them to those converted so far.
     Respond(Box<Reading>, Vec<KeyValue>),
 }
 
-/// Returns whether a transaction only reads, whatever the result of its compares.
+/// Returns whether a transaction only reads, regardless of the result of its compares.
 #[must_use]
 pub fn is_read_only(request: &TxnRequest) -> bool {
     request.success.iter().chain(&request.failure).all(|operation| match &operation.request {
@@ -99,20 +98,19 @@ pub(super) fn has_ranges(request: &TxnRequest) -> bool {
         })
 }
 
-/// Returns the key of an operation that is a put.
+/// Returns the key of `operation` if it is a put.
 pub(super) fn put_key(operation: &RequestOp) -> Option<&[u8]> {
     let Some(Request::RequestPut(put)) = &operation.request else { return None };
     Some(&put.key)
 }
 
 impl Transaction {
-    /// Begins a [checked](super::check_txn) transaction. Unless it `responds`, its response is empty.
+    /// Begins a [validated](super::check_txn) transaction. If `responds` is false, no response is built.
     pub(super) fn new(request: TxnRequest, responds: bool, store: &Store) -> Transaction {
         Transaction::Deciding(Deciding::new(request, responds, store))
     }
 
-    /// Continues until the store's work reaches `until`. At its end, it returns the response, and the
-    /// revision of its writes or else the one that it has read.
+    /// Continues the transaction until the work meter reaches `until`. Once it is complete, returns the response and a revision: that of its writes, or the one that it read if it wrote nothing.
     pub(super) fn advance(
         &mut self,
         store: &mut Store,
@@ -133,13 +131,14 @@ impl Transaction {
                 outer,
             });
         }
+
         let Transaction::Executing(execution) = self else { return Ok(None) };
         Ok(store.execute(execution, until).map(|response| (response, execution.revision)))
     }
 }
 
 impl Store {
-    /// Takes steps until the work reaches `until`. Returns the response after the last one.
+    /// Runs the steps of the plan until the work meter reaches `until`. Returns the response after the last step.
     fn execute(&mut self, execution: &mut Execution, until: u64) -> Option<TxnResponse> {
         while let Some(step) = execution.plan.pop_front() {
             let response = self.take_step(step, execution, until);
@@ -153,15 +152,17 @@ impl Store {
                 return None;
             }
         }
+
+        debug_assert!(execution.outer.is_empty(), "every nested transaction has ended");
         execution.response.take()
     }
 
-    /// Returns the response of the step's operation, if that is finished.
+    /// Runs one step. Returns the response of the step's operation if that operation is now finished.
     fn take_step(&mut self, step: Step, execution: &mut Execution, until: u64) -> Option<Response> {
         let Execution { revision, responds, plan, response, outer } = execution;
         match step {
             Step::Begin { succeeded } => {
-                // As in etcd, the header of an inner transaction has no revision.
+                // As in etcd, the header of a nested transaction's response has no revision.
                 let inner =
                     TxnResponse { header: header(Revision(0)), succeeded, responses: vec![] };
                 outer.extend(response.replace(inner));
@@ -212,7 +213,7 @@ impl Store {
         None
     }
 
-    /// Adds versions to a response. Large values are shared, but the transport will copy them.
+    /// Appends `versions` to a response. Large values are shared rather than copied here, but are still charged, because the transport will copy them.
     fn add_messages(&self, versions: &[Version], has_values: bool, kvs: &mut Vec<KeyValue>) {
         let added = messages(versions, has_values);
         let bytes: usize = added.iter().map(|item| item.key.len() + item.value.len()).sum();
@@ -229,6 +230,7 @@ impl Store {
         }
 
         let previous = self.get(key).cloned();
+        // Verify a value before it is copied, or corrupt bytes would get a new, valid checksum.
         previous.iter().filter(|_| *ignore_value).for_each(|copied| self.rely_on(copied));
         let kept = previous.as_ref().map(Version::item);
         let value = match kept.filter(|_| *ignore_value) {
@@ -237,6 +239,7 @@ impl Store {
         };
         let lease = kept.filter(|_| *ignore_lease).map_or(*lease, |kept| kept.lease);
         self.put(hash, key, value, lease, at);
+
         let mut returned = Vec::new();
         self.add_messages(
             previous.filter(|_| *prev_kv && responds).as_slice(),
@@ -246,7 +249,7 @@ impl Store {
         PutResponse { header: header(at), prev_kv: returned.pop() }
     }
 
-    /// Deletes further keys of a range. Returns the response after the last one.
+    /// Deletes the next batch of keys in a range. Returns the response after the last batch, and otherwise schedules the continuation.
     fn continue_delete(
         &mut self,
         mut request: DeleteRangeRequest,
@@ -256,6 +259,8 @@ impl Store {
     ) -> Option<Response> {
         let max_keys = self.work.left(until).clamp(1, DELETE_KEYS);
         let at = self.next_revision();
+
+        // Fetch one key more than the batch. If it exists, the next batch starts there.
         let mut found: Vec<Version> = match &request.range_end[..] {
             [] => self.newest.get(&request.key).into_iter().cloned().collect(),
             end => self
@@ -265,16 +270,20 @@ impl Store {
                 .cloned()
                 .collect(),
         };
+
         let next = if found.len() > max_keys { found.pop() } else { None };
+        // Keys that are already deleted are skipped, but visiting their tombstones is charged.
         self.work.charge(1 + found.extract_if(.., |version| version.is_deleted()).count());
         if !found.is_empty() {
             execution.revision = at;
         }
+
         response.deleted += found.len() as i64;
         if request.prev_kv && execution.responds {
             self.add_messages(&found, true, &mut response.prev_kvs);
         }
         self.delete_all(found, at);
+
         let Some(next) = next else {
             response.header = header(execution.revision);
             return Some(Response::ResponseDeleteRange(response));

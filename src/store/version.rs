@@ -1,4 +1,4 @@
-//! Stores one version of a key in one allocation, which everything that refers to it shares.
+//! Stores one version of a key in a single reference-counted allocation, which all indexes share.
 //!
 //! ```text
 //!  +----------+-------+------------+-----------------------+---------+-----+-------+----------+
@@ -7,8 +7,7 @@
 //!    48 bits    3 bits   13 bits      2 x u64, optional       i64, optional           u16
 //! ```
 //!
-//! Most keys are written once and have no lease, so most versions have neither optional field. A
-//! million keys then take 24 MB less. The checksum never leaves the process (`integrity`).
+//! Most keys are written once and have no lease, so most versions omit both optional fields. That saves 24 MB per million keys. The checksum only detects memory corruption, and is never stored or sent (`integrity.rs`).
 
 use std::hash::BuildHasher;
 use std::mem::size_of;
@@ -24,16 +23,17 @@ const KEY_BITS: u32 = 13;
 const FLAG_BITS: u32 = 3;
 const REVISION_SHIFT: u32 = KEY_BITS + FLAG_BITS;
 const DELETED: u64 = 1 << KEY_BITS;
+/// Set if the create revision and the write count are stored. Otherwise, this write created or deleted the key.
 const HAS_PAST: u64 = 2 << KEY_BITS;
 const HAS_LEASE: u64 = 4 << KEY_BITS;
 const _: () = assert!(MAX_KEY_BYTES < 1 << KEY_BITS);
 
 const CHECKSUM_BYTES: usize = size_of::<u16>();
 
-/// Messages share values of this size with the store, and copy smaller ones.
+/// Values of at least this size are shared between the store and response messages. Smaller values are copied.
 const SHARED_BYTES: usize = 512;
 
-/// A version of a key: a value, or the fact that a write deleted the key. Clones share it.
+/// One version of a key: either a value, or a tombstone that records a delete. Clones share the allocation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Version(Block);
 
@@ -42,38 +42,37 @@ pub struct Version(Block);
 pub struct Item<'a> {
     /// The key, 1 to [`MAX_KEY_BYTES`] bytes.
     pub key: &'a [u8],
-    /// The value, or `None` after a delete.
+    /// The value, or `None` for a tombstone.
     pub value: Option<&'a [u8]>,
-    /// The revision of the write that made this version.
+    /// The revision of the write that created this version (etcd's `mod_revision`).
     pub revision: Revision,
-    /// The revision of the write that created the key. 0 after a delete.
+    /// The revision of the write that created the key (etcd's `create_revision`). It is 0 for a tombstone.
     pub created: Revision,
-    /// The number of writes since the creation. 0 after a delete.
+    /// The number of writes since the key was created (etcd's `version`). It is 0 for a tombstone.
     pub writes: u64,
     /// The lease that the key is attached to, or 0.
     pub lease: i64,
 }
 
 impl Item<'_> {
-    /// Returns the version of a key that was deleted.
+    /// Returns the fields of a tombstone: the version that deletes `key` at `revision`.
     pub(super) fn deleted(key: &[u8], revision: Revision) -> Item<'_> {
         Item { key, value: None, revision, created: Revision(0), writes: 0, lease: 0 }
     }
 }
 
-/// Returns the memory of a new key without a lease, whose name and value have `payload_bytes`.
+/// Returns the memory used by a newly created key without a lease, whose name and value together take `payload_bytes`.
 #[must_use]
 pub fn key_memory_bytes(payload_bytes: usize) -> usize {
     Block::memory_bytes_for(payload_bytes + CHECKSUM_BYTES) + super::INDEX_BYTES
 }
 
-/// A hash of keys and values: the sum of a 64-bit hash of each. It is the same on every server.
-/// Different data almost surely has different hashes.
+/// An order-independent hash of a set of keys and values: the wrapping sum of a 64-bit hash of each. Equal data has the same hash on every server, and different data almost certainly does not.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StateHash(pub u64);
 
 impl Version {
-    /// Copies an item.
+    /// Allocates a version with a copy of the given fields.
     ///
     /// # Panics
     /// When the key is too long, or the revision has more than 48 bits.
@@ -82,6 +81,7 @@ impl Version {
         let Item { key, value, revision, created, writes, lease } = *item;
         assert!(key.len() <= MAX_KEY_BYTES, "a key of {} bytes is in the store", key.len());
         assert!(revision.0 < 1 << (u64::BITS - REVISION_SHIFT), "revision {revision} is too large");
+
         let mut header = revision.0 << REVISION_SHIFT | key.len() as u64;
         let mut numbers = [[0; size_of::<u64>()]; 3];
         let mut count = 0;
@@ -98,6 +98,7 @@ impl Version {
             numbers[count] = lease.to_le_bytes();
             count = count + 1;
         }
+
         let parts = [numbers[..count].as_flattened(), key, value.unwrap_or_default()];
         let block = Block::new(header, &parts, |fields| checksum(header, fields));
         #[cfg(test)]
@@ -105,7 +106,7 @@ impl Version {
         Version(block)
     }
 
-    /// Copies the version to a new allocation, with its checksum: a new one would hide damage.
+    /// Copies the version to a new allocation. The old checksum is copied too, because recomputing it would hide corruption.
     pub(super) fn moved(&self) -> Version {
         Version(Block::new(self.header(), &[self.0.bytes()], |_| []))
     }
@@ -117,20 +118,19 @@ impl Version {
         Version(Block::new(self.header(), &[&bytes], |_| []))
     }
 
-    /// Returns whether the version is as it was written. Reads every byte.
+    /// Returns whether the checksum still matches. Reads every byte.
     pub(super) fn is_intact(&self) -> bool {
         self.0.bytes().ends_with(&checksum(self.0.header(), self.fields()))
     }
 
-    /// Asks for the memory of the numbers and of a short key, without waiting for it. A comparison reads 32
-    /// bytes of any key, so that is more than one cache line.
+    /// Prefetches the header, the optional fields and a short key. That takes two cache lines, because a comparison reads 32 bytes even of a shorter key.
     pub(super) fn prefetch(&self) {
         #[cfg(test)]
         super::steps::access(|_, cached| _ = cached.insert(self.0.address()));
         self.0.prefetch();
     }
 
-    /// Returns whether both are the same allocation.
+    /// Returns whether both versions share the same allocation.
     pub(super) fn is(&self, other: &Version) -> bool {
         self.0.address() == other.0.address()
     }
@@ -141,7 +141,7 @@ impl Version {
         Revision(self.header() >> REVISION_SHIFT)
     }
 
-    /// Returns whether the write deleted the key.
+    /// Returns whether this version is a tombstone.
     #[must_use]
     pub fn is_deleted(&self) -> bool {
         self.has(DELETED)
@@ -154,7 +154,7 @@ impl Version {
         &self.0.bytes()[start..start + self.key_bytes()]
     }
 
-    /// Returns the value, which is empty after a delete.
+    /// Returns the value, which is empty for a tombstone.
     #[must_use]
     pub fn value(&self) -> &[u8] {
         #[cfg(test)]
@@ -162,7 +162,7 @@ impl Version {
         &self.fields()[self.key_start() + self.key_bytes()..]
     }
 
-    /// Returns the first `max_bytes` of the value, or all of a shorter one.
+    /// Returns the first `max_bytes` of the value, or the whole value if it is shorter.
     pub(super) fn value_prefix(&self, max_bytes: usize) -> &[u8] {
         let len = self.value_bytes().min(max_bytes);
         #[cfg(test)]
@@ -219,7 +219,7 @@ impl Version {
         self.0.memory_bytes()
     }
 
-    /// Returns the memory that its event needs until it is trimmed.
+    /// Returns the history memory that this version's event takes until it is trimmed: its queue entry, and for a delete also the tombstone.
     pub(super) fn event_bytes(&self) -> usize {
         size_of::<Version>() + if self.is_deleted() { self.memory_bytes() } else { 0 }
     }
@@ -227,8 +227,7 @@ impl Version {
     /// Returns the hash of all fields.
     #[must_use]
     pub fn state_hash(&self) -> StateHash {
-        // The header distinguishes versions whose bytes are the same. Mixing keeps the hashes of
-        // similar versions from cancelling out in a sum.
+        // Include the header, because versions with equal bytes may differ in revision, flags or key length. Mixing keeps the hashes of similar versions from cancelling out in a sum.
         let content = u64::from(crc32fast::hash(self.fields())) << 32 | self.fields().len() as u64;
         StateHash(mix(mix(content).wrapping_add(self.header())))
     }
@@ -263,7 +262,7 @@ impl StateHash {
         StateHash(numbers.iter().fold(0, |hash, number| mix(hash ^ number)))
     }
 
-    /// Returns the hash of both sets together.
+    /// Returns the hash of the union of two disjoint sets.
     #[must_use]
     pub fn plus(self, other: StateHash) -> StateHash {
         StateHash(self.0.wrapping_add(other.0))
@@ -276,7 +275,7 @@ impl std::iter::Sum for StateHash {
     }
 }
 
-/// The value of a version, as the owner of [`Bytes`].
+/// Keeps a version alive as the owner of a [`Bytes`] that points to its value.
 struct SharedValue(Version);
 
 impl AsRef<[u8]> for SharedValue {
@@ -285,20 +284,21 @@ impl AsRef<[u8]> for SharedValue {
     }
 }
 
-/// Converts versions to messages. Keys and small values are copied into one buffer, which is much
-/// faster than one allocation each. Without `has_values`, the values are omitted.
+/// Converts versions to protobuf messages. Keys and small values are copied into one shared buffer, which is much faster than one allocation each. If `has_values` is false, the values are omitted.
 #[must_use]
 pub fn messages(versions: &[Version], has_values: bool) -> Vec<KeyValue> {
     let is_shared = |version: &Version| version.value_bytes() >= SHARED_BYTES;
     let value_bytes = |version: &Version| {
         if has_values && !is_shared(version) { version.value_bytes() } else { 0 }
     };
+
     let size = |version: &Version| version.key().len() + value_bytes(version);
     let mut buffer = BytesMut::with_capacity(versions.iter().map(size).sum());
     for version in versions {
         buffer.extend_from_slice(version.key());
         buffer.extend_from_slice(version.value_prefix(value_bytes(version)));
     }
+
     let mut buffer = buffer.freeze();
     let mut message = |version: &Version| {
         let item = version.item();
@@ -382,7 +382,7 @@ mod tests {
 
     #[test]
     fn the_state_hash_never_changes_between_releases() {
-        // Members of two releases compare their hashes.
+        // Members of different releases compare their hashes, so a changed hash would look like divergence.
         let hash = Version::new(&first(b"greeting", b"hello", 7)).state_hash();
         assert_eq!(hash, StateHash(8_069_897_397_751_844_404));
     }

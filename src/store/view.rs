@@ -1,13 +1,12 @@
-//! Reads the whole store as it was at one revision, page by page, while writes continue.
+//! Reads the whole store as it was at one revision, page by page, while writes continue. Lists, snapshots and backups use such a *view*.
 //!
 //! ```text
 //!   a list       keys at revision r
-//!   a snapshot   users, leases, their owners, quotas, keys at the compacted revision that no event has,
-//!                all events up to r, the summary of the earlier deletes, claims
+//!   a snapshot   users, leases, lease owners, quotas, keys last written before the compacted revision,
+//!                all events up to r, the summary of earlier deletes, lock claims
 //! ```
 //!
-//! A view copies no key. That of a client keeps the store from trimming; that of a snapshot gets the trimmed
-//! versions that it has yet to read (`spared`).
+//! A view copies no keys. A client's view keeps the store from freeing the versions that it needs. A snapshot's view lets trimming continue, and is handed the trimmed versions that it has yet to read (`spared.rs`).
 
 use std::mem::size_of;
 
@@ -18,12 +17,12 @@ use super::spared::Spared;
 use super::{PREFETCH_KEYS, Store, StoreError, Version};
 use crate::types::{AuthPart, ClaimPart, Format, Lease, Revision, Supplement};
 
-/// The most keys that one page visits. That takes some tenths of a millisecond.
+/// The maximum number of keys visited for one page, which takes a few tenths of a millisecond.
 const MAX_PAGE_KEYS: usize = 1 << 10;
-/// The most leases of one page.
+/// The maximum number of leases in one page.
 const MAX_PAGE_LEASES: usize = 8 << 10;
 
-/// A read of all keys. Close it with [`Store::close`].
+/// A paginated read of all keys at one revision. It pins versions, so it must be closed with [`Store::close`].
 #[derive(Debug)]
 pub struct View {
     pin: u64,
@@ -31,22 +30,22 @@ pub struct View {
     revision: Revision,
     /// The first key that was not visited, or `None` after the last one.
     next: Option<Vec<u8>>,
-    /// Unread events follow the keys.
+    /// True if the view still has events to return after the keys.
     has_events: bool,
-    /// The leases that come before the keys.
+    /// The leases that are left to return. They precede the keys.
     leases: Vec<Lease>,
-    /// The users and roles that come first.
+    /// The users and roles that are left to return. They precede everything else.
     auth: Vec<AuthPart>,
-    /// The quotas and the owners of leases, which come before the keys.
+    /// The snapshot sections with quotas and lease owners that are left to return. They precede the keys.
     supplements: Vec<Supplement>,
-    /// The number of the next compacted event that the summary of deletes may lack, if that follows the events.
+    /// If the summary of deletes is still to be returned: the sequence number of the next compacted event to add to it first.
     unsummarized: Option<u64>,
-    /// The claims, which come last.
+    /// The lock claims that are left to return. They come last.
     claims: Vec<ClaimPart>,
 }
 
 impl View {
-    /// Omits the keys before `key`.
+    /// Makes the view skip the keys before `key`.
     #[must_use]
     pub fn starting_at(self, key: &[u8]) -> View {
         View { next: Some(key.to_vec()), ..self }
@@ -59,44 +58,42 @@ impl View {
     }
 }
 
-/// The reader of a view, in the order in which views are ended.
+/// The purpose of a view or a hold. When memory is low, the earlier variants are cancelled first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Reader {
-    /// A client reads keys.
+    /// A client reads keys, for example in a range request or a list.
     Client,
-    /// A client reads the keys that it has deleted. It cannot start over.
+    /// A client reads the previous values of a large delete. The read cannot be restarted, because the keys are gone.
     Delete,
     /// A client saves a backup.
     Backup,
-    /// This server takes a snapshot. Its view is never ended.
+    /// This server writes a snapshot. Its view is never cancelled.
     Server,
 }
 
-/// Keeps the keys of a revision and of all later ones readable, until it is [released](Store::release) or
-/// [ended](Store::end_views).
+/// Keeps one revision and all later ones readable despite compaction, until it is [released](Store::release) or [cancelled](Store::end_views).
 #[derive(Debug)]
 pub struct Hold(u64);
 
-/// The next versions of a view.
+/// One batch of data read from a view.
 #[derive(Debug, Default, PartialEq)]
 pub struct Page {
-    /// In ascending order of their keys, and then of their revisions.
+    /// The versions in this page: keys in ascending key order, or a snapshot's events in revision order.
     pub versions: Vec<Version>,
     /// Leases of a snapshot.
     pub leases: Vec<Lease>,
     /// Users and roles of a snapshot.
     pub auth: Option<Box<AuthPart>>,
-    /// Claims of a snapshot.
+    /// Lock claims of a snapshot.
     pub claims: Option<ClaimPart>,
-    /// A further part of a snapshot.
+    /// A snapshot section: the quotas, lease owners, or the summary of deletes.
     pub supplement: Option<Supplement>,
     /// True for the last page of the view.
     pub is_last: bool,
 }
 
 impl Page {
-    /// Removes what no backup may have. With the key of tokens, its reader could log in to the running cluster. The
-    /// summary names deleted keys, and differs between members.
+    /// Removes the data that must not be in a backup. The token key would let anyone with the backup log in to the running cluster. The summary of deletes contains the names of deleted keys, and differs between members.
     #[must_use]
     pub fn for_backup(mut self) -> Page {
         self.auth.iter_mut().for_each(|part| part.token_key = Bytes::new());
@@ -106,31 +103,30 @@ impl Page {
 }
 
 impl Store {
-    /// Opens a view of all keys for a client, as they are now or were at a revision.
+    /// Opens a client's view of all keys at `revision`, or at the current revision if it is `None`.
     ///
     /// # Errors
-    /// When the revision is not kept or does not exist yet.
+    /// When the revision is compacted or does not exist yet.
     pub fn open_view(&mut self, revision: Option<Revision>) -> Result<View, StoreError> {
         let revision = revision.unwrap_or(self.revision);
         self.check_revision(revision)?;
         Ok(self.open_keys(revision, Reader::Client))
     }
 
-    /// Opens a view of the present keys, leases, users and claims. It ends as a client's view does.
+    /// Opens a view of the current keys, leases, users and lock claims, without the history. Like a client's view, it may be cancelled when it retains too much memory.
     pub fn open_state(&mut self) -> View {
         assert!(self.paused.is_none(), "the state has whole transactions");
         self.open_with_leases(self.revision, Reader::Client)
     }
 
-    /// Opens a view of all that a snapshot needs, so that it can be read at the same revisions as
-    /// this store.
+    /// Opens a view of everything in a snapshot, including the history, so that a store restored from it can be read at the same revisions as this one.
     pub fn open_snapshot(&mut self, reader: Reader) -> View {
         assert!(self.paused.is_none(), "a snapshot has whole transactions");
         let (view, history) = if self.format == Format::FIRST {
-            // The first format has no history.
+            // The first format has no history, so the snapshot consists of the current keys.
             (self.open_keys(self.revision, reader), Default::default())
         } else {
-            // Without a compaction, the events have everything.
+            // If nothing was compacted, the events contain every version, so the pass over the keys is skipped.
             let next = (self.retention.compacted > Revision(1)).then(Vec::new);
             let has_summary =
                 next.is_some() && self.format >= Format::SHARED && reader == Reader::Server;
@@ -143,6 +139,8 @@ impl Store {
             };
             (view, self.first_saved_event()..self.revision.next())
         };
+
+        // Register the view, so that trimming hands over the versions that it has yet to read.
         let before = self.events.partition_point(|event| event.revision() < history.start);
         let revision = view.revision;
         let next_key = view.next.clone();
@@ -154,7 +152,7 @@ impl Store {
         view
     }
 
-    /// Notes that the reader of a snapshot's view keeps all pages until it closes the view.
+    /// Records that the reader of a snapshot view keeps all pages until it closes the view, so their memory still counts as pinned after they are read.
     pub fn retain_pages(&mut self, view: &View) {
         self.retention.spared.entry(view.pin).and_modify(|it| it.is_retained = true);
     }
@@ -173,7 +171,7 @@ impl Store {
         }
     }
 
-    /// Opens a view of the keys at `revision`, and of the present leases, users and claims.
+    /// Opens a view of the keys at `revision`, and of the current leases, users, quotas and lock claims.
     fn open_with_leases(&mut self, revision: Revision, reader: Reader) -> View {
         View {
             leases: self.leases().collect(),
@@ -184,52 +182,52 @@ impl Store {
         }
     }
 
-    /// Returns the replicated supplements of a snapshot.
+    /// Returns the snapshot sections that hold replicated state: the lease owners and the quotas.
     pub(super) fn supplements(&self) -> Vec<Supplement> {
         let owners = self.leases.owners.parts().into_iter().map(Supplement::Owners);
         owners.chain(self.sizes.quotas.part().map(Supplement::Quotas)).collect()
     }
 
-    /// Returns whether a view was neither closed nor ended.
+    /// Returns whether a view was neither closed by its reader nor cancelled by the store.
     #[must_use]
     pub fn is_open(&self, view: &View) -> bool {
         self.retention.pins.contains_key(&view.pin)
     }
 
-    /// Closes a view.
+    /// Closes a view, so that its versions can be freed.
     pub fn close(&mut self, view: &View) {
         self.retention.unpin(view.pin);
     }
 
-    /// Ends the views of readers up to `last` that keep at least `max_bytes` of compacted history.
+    /// Cancels the views and holds of reader kinds up to `last` that retain at least `max_bytes` of compacted history.
     pub fn end_views(&mut self, last: Reader, max_bytes: usize) {
         let compacted_bytes = self.recorded_until(self.retention.compacted);
         self.retention.end_views(last, max_bytes, compacted_bytes);
     }
 
-    /// Holds the keys from a revision on. Its versions must not be freed yet.
+    /// Keeps revision `from` and all later ones readable until the hold is released. The versions at `from` must not have been freed yet.
     pub fn hold(&mut self, from: Revision, reader: Reader) -> Hold {
         Hold(self.pin(from, reader))
     }
 
-    /// Returns whether a hold was neither released nor ended.
+    /// Returns whether a hold was neither released nor cancelled.
     #[must_use]
     pub fn is_held(&self, hold: &Hold) -> bool {
         self.retention.pins.contains_key(&hold.0)
     }
 
-    /// Counts only the history after `revision` against a hold. Otherwise the compaction that follows a
-    /// large delete would end the read of its keys.
+    /// Excludes the history up to `revision` from the memory that counts against a hold. Otherwise, the compaction that follows a large delete would cancel the hold before the deleted keys were sent to the client.
     pub fn exempt(&mut self, hold: &Hold, revision: Revision) {
         let since_bytes = self.recorded_until(revision);
         self.retention.pins.entry(hold.0).and_modify(|pin| pin.since_bytes = since_bytes);
     }
 
-    /// Releases a hold.
+    /// Releases a hold, so that its versions can be freed.
     pub fn release(&mut self, hold: &Hold) {
         self.retention.unpin(hold.0);
     }
 
+    /// Registers a reader of the keys at revision `from`, and returns the pin's id. Snapshots and backups need all readable events, and other readers only those after `from`.
     pub(super) fn pin(&mut self, from: Revision, reader: Reader) -> u64 {
         let has_events = reader >= Reader::Backup && self.format > Format::FIRST;
         let first_event = if has_events { self.first_event() } else { Revision(from.0 + 1) };
@@ -237,11 +235,11 @@ impl Store {
         self.retention.pin(pin)
     }
 
-    /// Returns the next versions of a view, or `None` if it was ended. A page ends after
-    /// `max_bytes` of keys and values.
+    /// Returns the next page of a view, or `None` if the view was cancelled. A page ends once it has `max_bytes` of keys and values.
     pub fn next_page(&mut self, view: &mut View, max_bytes: usize) -> Option<Page> {
         let pin = self.retention.pins.get(&view.pin)?;
         let mut page = Page::default();
+
         if let Some(part) = view.auth.pop() {
             return Some(Page { auth: Some(Box::new(part)), ..page });
         }
@@ -252,6 +250,8 @@ impl Store {
         if let Some(part) = view.supplements.pop() {
             return Some(Page { supplement: Some(part), ..page });
         }
+
+        // Take the view's pinned versions out of the store while reading, to avoid a double borrow. Client views have none, and use an empty placeholder.
         let mut own = self.retention.spared.remove(&view.pin);
         let mut none = Spared::default();
         let spared = own.as_mut().unwrap_or(&mut none);
@@ -265,9 +265,11 @@ impl Store {
             }
             None => page.claims = view.claims.pop(),
         }
+
         self.retention
             .spared
             .extend(own.map(|it| (view.pin, Spared { next_key: view.next.clone(), ..it })));
+
         page.is_last = view.next.is_none()
             && !view.has_events
             && view.unsummarized.is_none()
@@ -275,7 +277,7 @@ impl Store {
         Some(page)
     }
 
-    /// Returns the key at which the next page begins.
+    /// Fills `page` with keys from `start` on, merging the store's keys with those pinned for this view. Returns the key at which the next page begins, or `None` after the last key.
     fn read_keys(
         &self,
         pin: &Pin,
@@ -288,7 +290,7 @@ impl Store {
         let mut bytes = 0;
         let mut visited = 0;
         while bytes < max_bytes.max(1) && visited < MAX_PAGE_KEYS {
-            // Versions are freed oldest first, so the store has no visible version of a spared key.
+            // A pinned key cannot be returned twice: versions are freed oldest first, so the store has no version of it left that is visible at the view's revision.
             let version = match spared.take_key(stored.peek().map(|next| next.key())) {
                 Some(version) => Some(version),
                 None => self
@@ -301,12 +303,12 @@ impl Store {
             bytes += version.as_ref().map_or(0, Version::payload_bytes);
             page.versions.extend(version);
         }
+
         let next = stored.next().into_iter().chain(spared.keys.first().map(|first| &first.0));
         next.map(Version::key).min().map(<[u8]>::to_vec)
     }
 
-    /// Adds further deletes before revision `end` to the summary, since some may not be trimmed yet. Returns the
-    /// summary once it has all.
+    /// Adds the next batch of deletes before revision `end` to the summary of deletes, because trimming may not have reached them yet. Returns the summary once it is complete.
     fn read_summary(&mut self, view: &mut View, end: Revision) -> Option<Supplement> {
         let first = view.unsummarized.take()?.max(self.retention.trimmed);
         let events = self.events.iter_from((first - self.retention.trimmed) as usize);
@@ -323,12 +325,13 @@ impl Store {
         view.unsummarized.is_none().then(|| Supplement::Deletes(self.deletes.part(view.revision)))
     }
 
-    /// Returns whether events are left.
+    /// Fills `page` with the next events of a snapshot: first those pinned for the view, then those still in the store. Returns whether more events remain.
     fn read_history(&self, spared: &mut Spared, max_bytes: usize, page: &mut Page) -> bool {
         let first = spared.next_event.saturating_sub(self.retention.trimmed) as usize;
         let end = spared.history.end;
         let stored = self.prefetched(self.events.iter_from(first), self.next_revision());
         let mut stored = stored.take_while(|event| event.revision() < end);
+
         let mut bytes = 0;
         while bytes < max_bytes.max(1) {
             if page.versions.len().is_multiple_of(PREFETCH_KEYS) {
@@ -341,6 +344,7 @@ impl Store {
             page.versions.push(event);
             spared.next_event += 1;
         }
+
         !spared.events.is_empty() || stored.next().is_some()
     }
 }

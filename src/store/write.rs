@@ -1,6 +1,6 @@
-//! Adds new versions to the indexes, and moves those that they replace to the history.
+//! Adds new versions to the store's indexes, and moves the versions that they replace to the history.
 //!
-//! A write hashes its key once, and looks it up once in `newest`. An overwrite uses the same hash for `older`.
+//! A write hashes its key once, and looks it up once in the table of newest versions. An overwrite reuses the hash for the table of replaced versions.
 
 use hashbrown::hash_table::Entry;
 
@@ -12,7 +12,7 @@ use super::{Item, Store, Version};
 use crate::types::{Format, Revision};
 
 impl Store {
-    /// Sets the value of a key at revision `at`. Every put ends here, also those of transactions.
+    /// Writes a new version of `key` at revision `at`. All puts go through this function, including those of transactions.
     pub(super) fn put(
         &mut self,
         hash: KeyHash,
@@ -21,12 +21,14 @@ impl Store {
         lease: i64,
         at: Revision,
     ) {
+        debug_assert_eq!(at, self.next_revision(), "a put always gets the next revision");
+
         self.counts.puts += 1;
         let entry = self.newest.entry(hash, key);
         let newest = if let Entry::Occupied(it) = &entry { Some(it.get()) } else { None };
         let present = newest.and_then(|newest| self.older.at(newest, self.revision));
 
-        // Snapshots of the first format do not count writes.
+        // Snapshots of the first format store no write count or create revision. Every put in that format counts as a create, so that all members agree.
         let is_counted = self.format > Format::FIRST;
         let (created, writes) = match present.filter(|_| is_counted).map(Version::item) {
             Some(present) => (present.created, present.writes + 1),
@@ -40,7 +42,7 @@ impl Store {
         self.replaced(hash, old, version);
     }
 
-    /// Makes a version the newest of its key, and the last event.
+    /// Makes `version` the newest version of its key, and appends it to the event queue.
     pub(super) fn record(&mut self, version: Version) {
         self.add_event(&version);
         let hash = self.newest.hash(version.key());
@@ -48,26 +50,31 @@ impl Store {
         self.replaced(hash, old, version);
     }
 
-    /// Deletes keys at revision `at`, given their newest versions in order. One index after another
-    /// is faster than one key after another.
+    /// Deletes keys at revision `at`. `olds` must be their newest versions, all live and in key order. Updating one index at a time for all keys is faster than updating all indexes for one key at a time.
     pub(super) fn delete_all(&mut self, olds: Vec<Version>, at: Revision) {
+        debug_assert_eq!(at, self.next_revision(), "a delete always gets the next revision");
+
         let deletes: Vec<_> =
             olds.iter().map(|old| Version::new(&Item::deleted(old.key(), at))).collect();
         deletes.iter().for_each(|delete| self.add_event(delete));
+
         let hashes = Vec::from_iter(olds.iter().map(|old| self.newest.hash(old.key())));
         for (hash, delete) in hashes.iter().zip(&deletes) {
             self.newest.insert(*hash, delete.clone());
         }
+
         if let Some(changes) = &mut self.changes {
             olds.iter().zip(&deletes).for_each(|(old, delete)| changes.push(Some(old), delete));
         }
         if let Some(order) = self.order_mut() {
             order.delete_all(&olds, deletes);
         }
+
         olds.iter().for_each(|old| self.leases.detach(old));
         hashes.into_iter().zip(olds).for_each(|(hash, old)| self.retire(hash, old, None));
     }
 
+    /// Appends `version` to the event queue, and accounts for its work and memory.
     pub(super) fn add_event(&mut self, version: &Version) {
         if !version.is_deleted() {
             self.last_put = version.revision();
@@ -78,7 +85,7 @@ impl Store {
         self.retention.add_history(version.event_bytes());
     }
 
-    /// Updates all but the table, in which `version` has taken the place of `old`.
+    /// Updates the sizes, the leases, the sorted index and the history, after `version` has replaced `old` in the table of newest versions.
     pub(super) fn replaced(&mut self, hash: KeyHash, old: Option<Version>, version: Version) {
         if let Some(changes) = &mut self.changes {
             changes.push(old.as_ref(), &version);
@@ -93,13 +100,14 @@ impl Store {
         }
     }
 
-    /// Moves a version that was replaced to the history, and puts `new` in its place in the order.
+    /// Moves the replaced version `old` to the history. If `new` is given, also puts it in the place of `old` in the sorted index.
     fn retire(&mut self, hash: KeyHash, old: Version, new: Option<Version>) {
         self.sizes.subtract(&old);
-        // A deleted version was counted with its event.
+        // A tombstone was already counted as history when its event was added.
         if !old.is_deleted() {
             self.retention.add_history(old.memory_bytes());
         }
+
         let entry = self.older.entry(hash, old.key());
         let seen =
             if let Entry::Occupied(it) = &entry { it.get().place() } else { Place::default() };

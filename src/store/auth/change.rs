@@ -1,4 +1,4 @@
-//! Applies changes of users and roles. A change that fails has no effect.
+//! Validates and applies changes to users and roles. A change that fails has no effect.
 
 use bytes::Bytes;
 
@@ -7,7 +7,7 @@ use crate::proto::authpb::Permission;
 use crate::proto::authpb::permission::Type;
 use crate::types::{AuthChange, MAX_KEY_BYTES, NameHash, Role, User};
 
-/// Checks a change before it is logged. What passes fits into a command.
+/// Validates a change to users or roles before it is proposed. The length limits ensure that a valid change fits into a log command.
 ///
 /// # Errors
 /// When a name or a permission is invalid.
@@ -43,14 +43,17 @@ pub fn check_change(change: &AuthChange) -> Result<(), AuthError> {
 }
 
 impl Auth {
-    /// Applies a change. Returns the number of users and permissions that it has visited.
+    /// Applies a change to users or roles. Returns the number of users and permissions visited, which the caller charges to the work meter.
     pub(in crate::store) fn apply(&mut self, change: AuthChange) -> Result<usize, AuthError> {
-        // A faulty peer may have logged it.
+        // Validate again: a faulty peer may have logged the change without checking it.
         check_change(&change)?;
+
         let is_enabled = self.is_enabled();
         let id = self.head.version.saturating_add(1);
+        // As in etcd, enabling access control does not raise the auth revision.
         let is_counted = !matches!(change, AuthChange::Enable(_) | AuthChange::SetTokenKey(_));
         let mut visits = 1;
+
         match change {
             AuthChange::Enable(_) if is_enabled => return Ok(visits),
             AuthChange::Disable(()) if !is_enabled => return Ok(visits),
@@ -99,6 +102,7 @@ impl Auth {
                     self.set_permission(&revoke.role, &revoke.key, &revoke.range_end, None)?;
             }
         }
+
         self.head.revision = self.revision().saturating_add(is_counted.into());
         self.head.version = id;
         Ok(visits)
@@ -108,7 +112,7 @@ impl Auth {
         self.user(name).cloned().ok_or(AuthError::UserNotFound)
     }
 
-    /// Refuses a change that would leave no administrator.
+    /// Rejects the removal of the user or role `root` while access control is on, because that would leave no administrator.
     fn keep_root(&self, name: &str) -> Result<(), AuthError> {
         if self.is_enabled() && name == ROOT {
             Err(AuthError::InvalidAuthManagement)
@@ -123,7 +127,7 @@ impl Auth {
         self.resize(user_bytes(&user.ok_or(AuthError::UserNotFound)?), 0)
     }
 
-    /// Returns false if the user has the role already. The role `root` need not exist.
+    /// Grants `role` to the user `name`. Returns false if the user already has the role. The role `root` is built in, so it can be granted without being added first.
     fn grant_role(&mut self, name: &str, role: String) -> Result<bool, AuthError> {
         let mut user = self.copy_of_user(name)?;
         if role != ROOT && self.role(&role).is_none() {
@@ -146,7 +150,7 @@ impl Auth {
         self.set_user(user)
     }
 
-    /// Returns the number of users.
+    /// Deletes a role and revokes it from all users. Returns the number of users visited.
     fn delete_role(&mut self, name: &str) -> Result<usize, AuthError> {
         self.keep_root(name)?;
         let mut freed_bytes =
@@ -159,7 +163,7 @@ impl Auth {
         self.resize(freed_bytes, 0).map(|()| self.users.len())
     }
 
-    /// Replaces or revokes the permission for a range. Returns the number of the role's permissions.
+    /// Sets the permission of `role` for exactly this range, or revokes it if `granted` is `None`. Returns the number of permissions visited.
     fn set_permission(
         &mut self,
         role: &str,

@@ -1,12 +1,10 @@
-//! Users, roles and their permissions, with the rules of etcd's access control.
+//! Stores users, roles and their permissions, and follows the rules of etcd's access control.
 //!
 //! ```text
-//!   name ──> id ──> user ──> roles ──> merged ranges to read, and to write        rights
+//!   user name ──> user id ──> user ──> roles ──> merged key ranges, for reads and for writes
 //! ```
 //!
-//! The state is replicated like the keys, but its changes have no revision of the store. A write in
-//! the log names its user, and each member checks it against the state at that position. So no
-//! write follows the revocation of its permission.
+//! This state is replicated through the log like the keys, but changing it does not advance the store's revision. Each write in the log names its user, and every member checks the permission again when it applies the write. A write that is logged after the revocation of its permission is therefore rejected.
 
 mod change;
 mod rights;
@@ -29,44 +27,44 @@ use super::StateHash;
 use crate::proto::authpb;
 use crate::types::{AuthPart, NameHash, Role, User, UserId};
 
-/// The name of the user that must exist while access control is on, and of the role with all rights.
+/// The name of the user that must exist while access control is on, and of the role that has all permissions.
 pub const ROOT: &str = "root";
 /// The longest name of a user or a role, in bytes.
 pub const MAX_NAME_BYTES: usize = 512;
-/// The most memory of one user or role. A frame of a snapshot holds it.
+/// The maximum size of one user or role, so that it fits into one frame of a snapshot.
 const MAX_RECORD_BYTES: usize = 1 << 20;
-/// The most memory of all users and roles. A snapshot copies them without a pause.
+/// The maximum size of all users and roles together. It is bounded because starting a snapshot copies them all without yielding.
 pub const MAX_AUTH_BYTES: usize = 32 << 20;
-/// The most roles of a user. A check of a key may visit each.
+/// The maximum number of roles per user. It is bounded because a permission check may visit all of the user's roles.
 pub const MAX_USER_ROLES: usize = 1024;
-/// The memory of a user or a role, beside its strings.
+/// The estimated memory overhead of a user or a role, excluding its strings.
 const RECORD_BYTES: usize = 256;
-/// The memory of a permission, or of a user's role, beside its strings.
+/// The estimated memory overhead of a permission or of a role grant, excluding its strings.
 const ITEM_BYTES: usize = 64;
-/// The size at which a part of a snapshot is closed.
+/// The size at which a snapshot part of users and roles is full, and the next part begins.
 const PART_BYTES: usize = 256 << 10;
 
 /// The users and roles of a cluster.
 #[derive(Debug, Default)]
 pub struct Auth {
-    /// All but the users and roles.
+    /// The global settings: the enabled flag, the counters and the token key. Its lists of users and roles are empty.
     head: AuthPart,
     users: BTreeMap<UserId, User>,
     ids: BTreeMap<NameHash, UserId>,
     roles: BTreeMap<String, IndexedRole>,
     memory_bytes: usize,
-    /// Each change of a user or a role empties it.
+    /// Caches the merged ranges of users with several roles. Every change to a user or a role clears it.
     merged: RefCell<Merged>,
 }
 
 #[derive(Debug)]
 struct IndexedRole {
     role: Role,
-    /// By [`Use`].
+    /// The key ranges that the role permits, for reads and for writes. Indexed by [`Use`].
     ranges: [Ranges; 2],
 }
 
-/// The reason why access control refuses a call. The texts are etcd's, because clients compare them.
+/// The reason why access control rejects a call. The messages match etcd's, because clients compare them.
 #[derive(
     Clone, Copy, Debug, Error, IntoStaticStr, PartialEq, Eq, strum::EnumMessage, strum::VariantArray,
 )]
@@ -144,7 +142,7 @@ pub enum AuthError {
 }
 
 impl AuthError {
-    /// Returns whether the caller was refused, whatever it asked for.
+    /// Returns whether the caller lacks valid credentials or a permission, as opposed to having sent an invalid request.
     #[must_use]
     pub fn is_refusal(self) -> bool {
         matches!(self, Self::UserEmpty | Self::InvalidAuthToken | Self::PermissionDenied)
@@ -152,10 +150,10 @@ impl AuthError {
 }
 
 impl Auth {
-    /// Converts the users and roles that etcd has stored.
+    /// Builds the state from the users and roles of an etcd database.
     ///
     /// # Errors
-    /// When they exceed a limit. The text names the user or the role.
+    /// When they exceed a limit. The message names the user or the role.
     pub fn import(
         is_enabled: bool,
         revision: u64,
@@ -166,6 +164,7 @@ impl Auth {
             let invalid = |_| format!("the name of the {kind} {name:?} is not UTF-8");
             String::from_utf8(name.to_vec()).map_err(invalid)
         };
+
         let mut auth = Auth::default();
         for (id, authpb::User { name, password, mut roles, options }) in (1..).zip(users) {
             roles.sort_unstable();
@@ -175,26 +174,31 @@ impl Auth {
             auth.set_user(user).map_err(|error| format!("user {name:?}: {error}"))?;
             auth.head.version = id;
         }
+
         for authpb::Role { name, key_permission: mut permissions } in roles {
             permissions.sort_by(|one, other| one.key.cmp(&other.key));
             let role = Role { name: text("role", &name)?, permissions };
             auth.set_role(role).map_err(|error| format!("role {name:?}: {error}"))?;
         }
+
         if is_enabled {
             auth.check_root_user().map_err(|error| format!("auth is on, but {error}"))?;
         }
+
+        // Snapshots omit a state with version 0. Count a change if etcd had any, even without users.
         auth.head.version += u64::from(revision > 1 || !auth.roles.is_empty());
         auth.head.is_enabled = is_enabled;
         auth.head.revision = revision;
         Ok(auth)
     }
 
-    /// Returns the parts for a snapshot. There are none before the first change.
+    /// Splits the users and roles into parts for a snapshot. Returns no parts if they were never changed.
     #[must_use]
     pub fn parts(&self) -> Vec<AuthPart> {
         if self.head.version == 0 {
             return Vec::new();
         }
+
         let mut parts = Vec::new();
         let mut part = self.head.clone();
         let mut bytes = 0;
@@ -205,6 +209,7 @@ impl Auth {
             }
             bytes += record_bytes;
         };
+
         for user in self.users.values() {
             make_room(&mut part, user_bytes(user));
             part.users.push(user.clone());
@@ -213,13 +218,14 @@ impl Auth {
             make_room(&mut part, role_bytes(role));
             part.roles.push(role.clone());
         }
+
         parts.push(part);
         parts
     }
 
-    /// Adds a part of a snapshot.
+    /// Loads one part of the users and roles from a snapshot.
     pub(super) fn load(&mut self, mut part: AuthPart) {
-        // Only a faulty member writes a snapshot that exceeds the limits.
+        // Records that exceed the limits are skipped. Only a faulty member writes such a snapshot.
         std::mem::take(&mut part.users).into_iter().for_each(|user| _ = self.set_user(user));
         std::mem::take(&mut part.roles).into_iter().for_each(|role| _ = self.set_role(role));
         self.head = part;
@@ -231,30 +237,28 @@ impl Auth {
         self.head.is_enabled
     }
 
-    /// Returns the revision as etcd counts it: from 1, and without `auth enable`.
+    /// Returns the auth revision as etcd counts it: it starts at 1, and `auth enable` does not raise it.
     #[must_use]
     pub fn revision(&self) -> u64 {
         self.head.revision.max(1)
     }
 
-    /// Returns a number that each change raises.
+    /// Returns a counter that increases with every change to users, roles or the token key.
     #[must_use]
     pub fn version(&self) -> u64 {
         self.head.version
     }
 
-    /// Returns the key that signs tokens, and the version from which on it is in use.
+    /// Returns the key that signs tokens, and the auth version at which that key was set.
     #[must_use]
     pub fn token_key(&self) -> Option<(&[u8], u64)> {
         let AuthPart { token_key, token_key_version, .. } = &self.head;
         (!token_key.is_empty()).then_some((token_key, *token_key_version))
     }
 
-    /// Returns the first revision at which a user certainly had its present password.
+    /// Returns the first auth revision at which the user is known to have had its current password.
     ///
-    /// The id of a user is the version that set its password. Each change since the key for tokens was
-    /// made has raised both the version and the revision, so the result is exact for later passwords,
-    /// and the revision of the key for earlier ones. Without a key, it is the present revision.
+    /// A user's id is the auth version at which its password was set. Since the token key was set, every change has raised both the version and the revision by one, so a version can be converted to a revision. The result is exact for passwords set after the key. For older passwords it is the revision of the key, and without a key it is the current revision.
     #[must_use]
     pub fn password_revision(&self, user: UserId) -> u64 {
         let since = self.token_key().map_or(self.version(), |(_, since)| since.max(user.0));
@@ -301,7 +305,7 @@ impl Auth {
         self.memory_bytes
     }
 
-    /// Returns the hash of the state without its secrets.
+    /// Returns a hash of the users and roles that excludes passwords and the token key.
     pub(super) fn state_hash(&self) -> StateHash {
         if self.head.version == 0 {
             return StateHash::default();
@@ -345,12 +349,12 @@ impl Auth {
             return Err(AuthError::TooManyPermissions);
         }
         self.resize(self.role(&role.name).map_or(0, role_bytes), role_bytes(&role))?;
-        let ranges = [Use::Read, Use::Write].map(|it| Ranges::new(&role.permissions, it));
+        let ranges = [Use::Read, Use::Write].map(|access| Ranges::new(&role.permissions, access));
         self.roles.insert(role.name.clone(), IndexedRole { role, ranges });
         Ok(())
     }
 
-    /// Notes the change of a record, and counts its new size.
+    /// Accounts for a user or role whose size changes from `old_bytes` to `new_bytes`, and clears the cache of merged ranges. Fails if the total would exceed its limit.
     fn resize(&mut self, old_bytes: usize, new_bytes: usize) -> Result<(), AuthError> {
         let bytes = (self.memory_bytes + new_bytes).saturating_sub(old_bytes);
         if bytes > MAX_AUTH_BYTES {
@@ -383,10 +387,10 @@ fn bytes_of_role(name: &str, range_bytes: impl Iterator<Item = usize>) -> usize 
     RECORD_BYTES + name.len() + range_bytes.map(|bytes| ITEM_BYTES + bytes).sum::<usize>()
 }
 
-/// Checks the size of a role before it is made. `range_bytes` has the length of each permission's key and end.
+/// Checks that a role would fit the size limit, before it is created. `range_bytes` yields the combined length of key and range end for each permission.
 ///
 /// # Errors
-/// When the store would refuse one of its permissions.
+/// When the permissions are too large for one role.
 pub fn check_role_size(
     name: &str,
     range_bytes: impl Iterator<Item = usize>,

@@ -1,5 +1,6 @@
-//! Decides whether a user may read or write keys. A check of a range is one look-up, because the
-//! permissions of all roles of a user are merged at its first check after a change.
+//! Checks whether a user may read or write a range of keys.
+//!
+//! The permissions of all roles of a user are merged into one sorted list of ranges, so a check is a single binary search. The list is built on first use, and cached until a user or a role changes.
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,57 +16,58 @@ use crate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, TxnRequest};
 use crate::store::Store;
 use crate::types::{AuthChange, Command, LeaseCommand, User, UserId};
 
-/// The number of merged ranges at which they are dropped. They then take 32 MiB.
+/// The cache of merged ranges is cleared when it holds this many, which take about 32 MiB.
 const MAX_MERGED_RANGES: usize = 1 << 19;
 
-/// The use of a key.
+/// The kind of access to a key that needs a permission.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Use {
-    /// Reads, watches or compares it.
+    /// Reading, watching or comparing the key.
     Read,
-    /// Puts or deletes it.
+    /// Putting or deleting the key.
     Write,
 }
 
-/// The end of a range, which is not in it.
+/// The exclusive end of a permitted range.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum End {
     Before(Bytes),
     Open,
 }
 
-/// Ranges of keys in ascending order. None touches another.
+/// Permitted key ranges in ascending order. Overlapping and adjacent ranges are merged.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Ranges(Arc<[(Bytes, End)]>);
 
-/// The keys that a user may read, as of one moment. `None` stands for all keys.
+/// A copy of the key ranges that a user may read. Later permission changes do not affect it. `None` means all keys.
 #[derive(Clone, Debug)]
 pub struct Readable(Option<Ranges>);
 
-/// The merged ranges of users with several roles.
+/// A cache of the merged ranges of users that have several roles.
 #[derive(Debug, Default)]
 pub(super) struct Merged {
-    /// By the id of the user, and by [`Use`].
+    /// Keyed by user id and [`Use`].
     by_user: BTreeMap<(u64, usize), Ranges>,
+    /// The number of cached ranges, plus one per entry.
     len: usize,
 }
 
-/// The rights of one user.
+/// The permissions of one user, with a method for each kind of check.
 #[derive(Clone, Copy)]
 pub struct Rights<'a> {
     auth: &'a Auth,
-    /// `None` if everything is allowed.
+    /// The user whose roles limit the access, or `None` if everything is allowed.
     limited: Option<&'a User>,
-    /// Takes the first range that fails a check, during [`explain`](Rights::explain).
+    /// Records the first range that fails a check. Set only during [`explain`](Rights::explain).
     denied: Option<&'a OnceCell<Denied>>,
 }
 
-/// A use of keys that a user has no permission for.
+/// An access to a key range for which the user has no permission.
 #[derive(Debug)]
 pub struct Denied {
-    /// The use.
+    /// Whether the user tried to read or to write.
     pub usage: Use,
-    /// The first key.
+    /// The first key of the range.
     pub key: Vec<u8>,
     /// The end of the range, as in a `RangeRequest`.
     pub range_end: Vec<u8>,
@@ -78,7 +80,7 @@ impl End {
 }
 
 impl Ranges {
-    /// Merges the permissions for one use. They are in ascending order of their keys.
+    /// Merges the permissions that allow this kind of access. `permissions` must be sorted by key.
     pub(super) fn new(permissions: &[Permission], usage: Use) -> Ranges {
         let wanted = if usage == Use::Read { Type::Read } else { Type::Write };
         let is_wanted =
@@ -109,7 +111,7 @@ impl Ranges {
         Ranges(ranges.into())
     }
 
-    /// Returns the end of the range that has `key`.
+    /// Returns the end of the permitted range that contains `key`, or `None` if the key is not permitted.
     fn end_after(&self, key: &[u8]) -> Option<&End> {
         let after = self.0.partition_point(|(start, _)| **start <= *key);
         self.0[..after].last().map(|(_, end)| end).filter(|end| end.is_after(key))
@@ -125,7 +127,7 @@ impl Readable {
 }
 
 impl Auth {
-    /// Returns the rights of a user. Without access control, everyone has all.
+    /// Returns the permissions of a user. While access control is off, every caller has all permissions.
     ///
     /// # Errors
     /// When there is no such user.
@@ -143,18 +145,20 @@ impl Auth {
         })
     }
 
-    /// Passes the ranges that a user may use to `read`.
+    /// Calls `read` with the ranges that the user's roles permit for this kind of access.
     fn with_ranges<T>(&self, user: &User, usage: Use, read: impl FnOnce(&Ranges) -> T) -> T {
         let roles = user.roles.iter().filter_map(|name| self.roles.get(name));
         let mut of_roles = roles.map(|role| &role.ranges[usage as usize]);
         if user.roles.len() <= 1 {
             return read(of_roles.next().unwrap_or(&Ranges::default()));
         }
+
         let Merged { by_user, len } = &mut *self.merged.borrow_mut();
         if *len >= MAX_MERGED_RANGES {
             *by_user = BTreeMap::new();
             *len = 0;
         }
+
         read(by_user.entry((user.id, usage as usize)).or_insert_with(|| {
             let mut all: Vec<_> = of_roles.flat_map(|ranges| ranges.0.iter()).collect();
             all.sort_by_key(|(start, _)| start);
@@ -165,7 +169,7 @@ impl Auth {
     }
 }
 
-/// Each check fails with [`AuthError::PermissionDenied`].
+/// Each `check` method fails with [`AuthError::PermissionDenied`] if the user lacks the permission.
 impl<'a> Rights<'a> {
     /// Checks that the user has the role `root`.
     pub fn check_root(self) -> Result<(), AuthError> {
@@ -182,7 +186,7 @@ impl<'a> Rights<'a> {
         allow_if(self.limited.is_none_or(|user| has_role(user, role)))
     }
 
-    /// Checks all keys of a range, whether they exist or not. Several roles may cover it together.
+    /// Checks that the user may access every key in a range, whether the key exists or not. Several roles may cover the range together.
     pub fn check(self, usage: Use, key: &[u8], range_end: &[u8]) -> Result<(), AuthError> {
         let Some(user) = self.limited else { return Ok(()) };
         let is_allowed = self.auth.with_ranges(user, usage, |ranges| match ranges.end_after(key) {
@@ -195,7 +199,7 @@ impl<'a> Rights<'a> {
         allow_if(is_allowed)
     }
 
-    /// Runs `checks` with these rights. If they fail, returns the first range that was denied, if any.
+    /// Runs `checks` with these permissions. If they fail, returns the first range that was denied, if any.
     pub fn explain(
         self,
         checks: impl FnOnce(Rights<'_>) -> Result<(), AuthError>,
@@ -206,24 +210,23 @@ impl<'a> Rights<'a> {
         result.map_err(|_| denied.into_inner())
     }
 
-    /// Returns the readable keys, for checks on another executor.
+    /// Returns a copy of the ranges that the user may read, so that another executor can check reads.
     #[must_use]
     pub fn readable(self) -> Readable {
         Readable(self.limited.map(|user| self.auth.with_ranges(user, Use::Read, Ranges::clone)))
     }
 
-    /// Checks a put, without the other keys of its lease.
+    /// Checks that the user may put the key. The other keys of the put's lease need a separate check.
     pub fn check_put(self, put: &PutRequest) -> Result<(), AuthError> {
         self.check_write(&put.key, &[], put.prev_kv)
     }
 
-    /// Checks a delete.
+    /// Checks that the user may write the range of a delete, and also read it if `prev_kv` is set.
     pub fn check_delete(self, delete: &DeleteRangeRequest) -> Result<(), AuthError> {
         self.check_write(&delete.key, &delete.range_end, delete.prev_kv)
     }
 
-    /// Checks the compares and both branches of a transaction and those in it, and passes the lease
-    /// of each put to `check_lease`.
+    /// Checks the compares and both branches of a transaction, including nested transactions. Calls `check_lease` with the lease of each put that has one.
     pub fn check_txn(
         self,
         txn: &TxnRequest,
@@ -232,6 +235,7 @@ impl<'a> Rights<'a> {
         if self.limited.is_none() {
             return Ok(());
         }
+
         txn.compare.iter().try_for_each(|it| self.check(Use::Read, &it.key, &it.range_end))?;
         txn.success.iter().chain(&txn.failure).try_for_each(|operation| match &operation.request {
             Some(Request::RequestRange(it)) => self.check(Use::Read, &it.key, &it.range_end),
@@ -245,7 +249,7 @@ impl<'a> Rights<'a> {
         })
     }
 
-    /// Checks all keys of a lease. It visits one key for each range of the user's permissions.
+    /// Checks that the user may access all keys attached to a lease. It skips ahead to the end of each permitted range, so it visits at most one key per range.
     pub fn check_lease(self, usage: Use, id: i64, store: &Store) -> Result<(), AuthError> {
         let Some(user) = self.limited else { return Ok(()) };
         self.auth.with_ranges(user, usage, |ranges| {
@@ -261,8 +265,7 @@ impl<'a> Rights<'a> {
         })
     }
 
-    /// Returns a check that the user may write the keys of leases. It visits a repeated lease once, so
-    /// the caller must stop at its first error.
+    /// Returns a closure that checks that the user may write all keys of a lease. The closure checks each lease only once and accepts it afterwards, even if the check failed. The caller must therefore stop at the first error.
     pub fn lease_check(self, store: &'a Store) -> impl FnMut(i64) -> Result<(), AuthError> {
         let mut checked = BTreeSet::new();
         move |id| match self.limited.is_some() && checked.insert(id) {
@@ -278,16 +281,16 @@ impl<'a> Rights<'a> {
 }
 
 impl Store {
-    /// Checks that a user may put a key now.
+    /// Checks that `user` has the permission to put `key`, for a put that is logged as a command of its own.
     pub(in crate::store) fn check_set(&self, user: UserId, key: &[u8]) -> Result<(), AuthError> {
         self.auth.rights(user)?.check(Use::Write, key, &[])
     }
 
-    /// Checks that the user of any other command may have it applied now.
+    /// Checks that the user named in `command` has the permissions to apply it. Plain puts use `check_set` instead.
     pub(in crate::store) fn check_rights(&self, command: &Command) -> Result<(), AuthError> {
         match command {
             Command::By(user, command) => self.check_command(*user, command),
-            // The leader logs these for itself.
+            // The leader proposes these commands on its own behalf, so they have no user to check.
             Command::Compact(_) | Command::Upgrade(_) | Command::Lease(LeaseCommand::Tick(_)) => {
                 Ok(())
             }
@@ -300,16 +303,18 @@ impl Store {
         {
             return Ok(());
         }
+
         let rights = self.auth.rights(user)?;
-        // The holder of a lease can delete its keys, or keep them from expiring.
+        // Revoking a lease deletes its keys, and renewing it keeps them from expiring. Using a lease therefore needs write permission for all of its keys.
         let mut check_lease = rights.lease_check(self);
+
         match command {
             Command::Set { key, .. } | Command::Delete { key } => {
                 rights.check(Use::Write, key, &[])
             }
             Command::Txn(txn) => rights.check_txn(txn, &mut check_lease),
             Command::Claim(claim) => rights.check_txn(&claim.txn(), &mut check_lease),
-            // An imported key may name a lease that does not exist.
+            // An imported key may refer to a lease that does not exist. Granting that id would give the user control over the key, so its keys are checked too.
             Command::Lease(LeaseCommand::Grant { id, .. }) if self.lease(*id).is_none() => {
                 check_lease(*id)
             }

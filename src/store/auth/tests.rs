@@ -1,4 +1,4 @@
-//! Tests of users, roles and the check at apply.
+//! Tests users, roles, and the permission check that runs when a write is applied.
 
 use proptest::prelude::*;
 
@@ -27,7 +27,7 @@ fn grant(name: &str, kind: Type, key: &[u8], end: &[u8]) -> AuthChange {
     AuthChange::GrantPermission(pb::AuthRoleGrantPermissionRequest { name: name.into(), perm })
 }
 
-/// Returns a store with access control, and a user with the role `app`, which has no permission.
+/// Returns a store with access control enabled, and a user whose only role, `app`, has no permissions.
 fn guarded() -> (Store, UserId) {
     let mut store = Store::new(1, false, 8);
     store.apply(&Command::Upgrade(Format::LATEST));
@@ -160,7 +160,7 @@ proptest! {
         let second = pb::AuthUserGrantRoleRequest { user: "alice".into(), role: "other".into() };
         change(&mut store, AuthChange::GrantRole(second)).unwrap();
         for ((key, end), is_app) in &grants {
-            // This merges the ranges before the grant.
+            // Fill the cache of merged ranges before the grant, which must then invalidate it.
             let _ = store.auth().rights(alice).unwrap().check(Use::Read, key, end);
             change(&mut store, grant(if *is_app { "app" } else { "other" }, Type::Read, key, end)).unwrap();
         }
@@ -169,7 +169,7 @@ proptest! {
             [0] => key >= start,
             _ => key >= start && key < end,
         };
-        // Each gap between such ranges has a key of up to three of these bytes.
+        // These are all keys of up to three bytes from 0..4. Any gap between the generated ranges contains one of them.
         let keys = (0..64u8).flat_map(|n| (1..4).map(move |len| [n / 16, n / 4 % 4, n % 4][..len].to_vec()));
         let expected = keys.filter(|key| has(&asked, key)).all(|key| grants.iter().any(|it| has(&it.0, &key)));
         let rights = store.auth().rights(alice).unwrap();

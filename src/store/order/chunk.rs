@@ -1,4 +1,4 @@
-//! Holds up to a few hundred neighbouring keys of the order, and marks the deleted ones.
+//! One chunk of the sorted index: up to a few hundred adjacent keys, with flags that mark the tombstones.
 
 use std::ops::Range;
 
@@ -7,25 +7,25 @@ use crate::store::Version;
 use crate::store::hints::Hints;
 use crate::types::Revision;
 
-/// A part of the sorted versions.
+/// A run of adjacent keys in the sorted index, as their newest versions in key order.
 #[derive(Debug, Default)]
 pub(super) struct Chunk {
     pub(super) versions: Vec<Version>,
-    /// The number of versions that have a value.
+    /// The number of versions that are not tombstones.
     pub(super) live: usize,
-    /// True at the position of each version without a value. It may end after the last of them.
+    /// True at the position of each tombstone. It may be shorter than `versions`; missing entries mean false.
     pub(super) deleted: Vec<bool>,
-    /// No key was created or deleted after this revision, so `live` holds from it on.
+    /// No key in the chunk was created or deleted after this revision, so `live` is valid for it and for all later revisions.
     pub(super) counted_from: Revision,
-    /// No key was put after this revision.
+    /// No key in the chunk was put after this revision.
     pub(super) put_at: Revision,
     pub(super) hints: Hints,
-    /// The number of the section that counts its keys.
+    /// The number of the section (a run of chunks) whose totals include this chunk.
     pub(super) section: usize,
 }
 
 impl Chunk {
-    /// Creates a chunk of sorted versions up to `revision`, each with whether it is deleted.
+    /// Creates a chunk from sorted versions, each paired with its tombstone flag. No version may be later than `revision`.
     pub(super) fn new(
         versions: impl Iterator<Item = (Version, bool)>,
         revision: Revision,
@@ -41,23 +41,25 @@ impl Chunk {
         Chunk { versions, live, deleted, counted_from, put_at, hints, section }
     }
 
-    /// Moves the upper half of the versions to a new chunk, or only the last one if that was appended
-    /// to the last chunk: keys that come in ascending order then fill their chunks.
+    /// Moves the upper half of the versions to a new chunk, and returns that chunk with its lower bound. If the last key was just appended to the end of the index, only that key moves, so that ascending inserts leave full chunks.
     pub(super) fn split(&mut self, is_appended: bool) -> (Key, Chunk) {
         let count = self.versions.len();
+        debug_assert!(count >= 2, "both halves need a key");
         let middle = if is_appended { count - 1 } else { count / 2 };
         let live = self.count_live(middle..count);
         self.live -= live;
+
         let versions = self.versions.split_off(middle);
         self.versions.shrink_to(middle.next_multiple_of(GROWTH_KEYS));
         let hints = self.hints.split(&self.versions, &versions);
         let deleted = self.deleted.split_off(middle.min(self.deleted.len()));
+
         let Chunk { counted_from, put_at, section, .. } = *self;
         let bound = Key::from(versions[0].key());
         (bound, Chunk { versions, live, deleted, counted_from, put_at, hints, section })
     }
 
-    /// Takes the versions of the next chunk.
+    /// Moves all versions of the following chunk, `upper`, to the end of this one.
     pub(super) fn append(&mut self, upper: Chunk) {
         if !upper.deleted.is_empty() {
             self.deleted.resize(self.versions.len(), false);
@@ -73,6 +75,7 @@ impl Chunk {
         self.hints = Hints::default();
     }
 
+    /// Sets the tombstone flag at `position`.
     pub(super) fn mark(&mut self, position: usize, is_deleted: bool) {
         if position >= self.deleted.len() {
             self.deleted.resize(self.versions.len(), false);
@@ -80,7 +83,7 @@ impl Chunk {
         self.deleted[position] = is_deleted;
     }
 
-    /// Returns the versions at some positions, as [`range_at`](super::Order::range_at) does.
+    /// Returns the versions at the positions in `part`. If no key was created or deleted after `revision`, tombstones are skipped. The chunk's last version is never skipped, so that the reader can pause there.
     pub(super) fn versions_in(
         &self,
         part: Range<usize>,
@@ -93,13 +96,13 @@ impl Chunk {
         (first..part.end).filter(|at| skipped.get(*at) != Some(&true)).map(|at| &self.versions[at])
     }
 
-    /// Returns the positions of the keys from `start` on, and before `end`.
+    /// Returns the positions of the keys in `start..end`.
     pub(super) fn between(&self, start: &[u8], end: Option<&[u8]>) -> Range<usize> {
         let first = self.first_from(start);
         first..end.map_or(self.versions.len(), |end| self.first_from(end).max(first))
     }
 
-    /// Counts the versions with a value in a part of this chunk.
+    /// Counts the live keys at the positions in `part`.
     pub(super) fn count_live(&self, part: Range<usize>) -> usize {
         if part.len() == self.versions.len() {
             return self.live;
@@ -108,12 +111,12 @@ impl Chunk {
         part.len() - marks.filter(|is_deleted| **is_deleted).count()
     }
 
-    /// Returns the position of the first key that is not before `key`.
+    /// Returns the position of the first key at or after `key`.
     pub(super) fn first_from(&self, key: &[u8]) -> usize {
         self.versions.partition_point(|version| version.key() < key)
     }
 
-    /// Does the same from position `from` on. It loads few keys if the result is near.
+    /// Returns the position of the first key at or after `key`, searching from position `from`. The search is exponential, so it loads few keys if the result is close.
     pub(super) fn first_near(&self, from: usize, key: &[u8]) -> usize {
         let later = &self.versions[from..];
         let is_before = |version: &Version| version.key() < key;

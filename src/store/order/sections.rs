@@ -1,4 +1,4 @@
-//! Counts the keys of a range, with sums over runs of chunks.
+//! Counts the keys in a range of the sorted index quickly, by keeping totals for *sections*: runs of adjacent chunks.
 //!
 //! ```text
 //!   sections   |   9,100 live   |   12,400 live   |   10,800 live   |
@@ -6,8 +6,7 @@
 //!   a range              ^ ^ ^ ^ ────── one step ─ ^ ^ ^
 //! ```
 //!
-//! Ten million keys have some fifty thousand chunks, and some hundred sections. A count visits chunks only in the
-//! first and the last section of its range, and in those whose sum does not hold for its revision.
+//! Ten million keys take about fifty thousand chunks, but only a few hundred sections. A count visits individual chunks only in the first and the last section of its range, and in sections where keys were created or deleted after the requested revision.
 
 use std::ops::Bound;
 
@@ -17,23 +16,23 @@ use crate::store::Version;
 use crate::store::meter::Meter;
 use crate::types::Revision;
 
-/// The most chunks of a section. Unit tests have several sections with few keys.
+/// The maximum number of chunks in a section. Unit tests use a small value, so that few keys produce several sections.
 const MAX_SECTION_CHUNKS: usize = if cfg!(test) { 8 } else { 128 };
-/// Counting this many chunks or sections takes about as long as visiting a key.
+/// Adding up the totals of this many chunks or sections costs one work unit, the same as visiting a key.
 const COUNTED_SUMS: usize = 16;
 
-/// The start of a range of keys, and its end if it has one.
+/// The inclusive start of a key range, and its exclusive end if it has one.
 type Bounds<'a> = (&'a [u8], Option<&'a [u8]>);
 
-/// The sums over neighbouring chunks.
+/// The totals over a run of adjacent chunks of the sorted index.
 #[derive(Debug, Default)]
 pub(super) struct Section {
     pub(super) chunks: usize,
-    /// The number of keys, with the deleted ones.
+    /// The number of keys, including tombstones.
     pub(super) keys: usize,
-    /// The number of keys that have a value.
+    /// The number of keys that are not tombstones.
     pub(super) live: usize,
-    /// No key was created or deleted after this revision, so `live` holds from it on.
+    /// No key in the section was created or deleted after this revision, so `live` is valid for it and for all later revisions.
     pub(super) counted_from: Revision,
 }
 
@@ -47,8 +46,7 @@ impl Section {
 }
 
 impl Order {
-    /// Counts the keys of a range that had a value at `revision`. Calls `was_live` for the keys of chunks that
-    /// have changed since. Once the meter has reached `until`, it stops, and also returns the key at which to continue.
+    /// Counts the keys in a range that existed at `revision`. In chunks that have changed since then, `was_live` decides for each key. If the meter reaches `until`, returns the partial count and the key at which to continue.
     pub(in crate::store) fn count<'a>(
         &'a self,
         (start, end): Bounds<'a>,
@@ -65,7 +63,7 @@ impl Order {
             if let Some(section) = whole.filter(|section| section.counted_from <= revision) {
                 count += section.live;
 
-                // Millions of deleted keys may follow, and the index of the live chunks passes them at once.
+                // Millions of tombstones may follow this empty section. Jump over them to the next chunk that has a live key.
                 if section.live == 0 && revision >= self.emptied_at {
                     let next = self.chunks_of(range.0, end, revision).next();
                     let Some((next, _)) = next else { break };
@@ -73,6 +71,7 @@ impl Order {
                 }
                 continue;
             }
+
             for (bound, chunk, part) in self.parts_of(range, revision, meter) {
                 if has_visited && meter.total() >= until {
                     return (count, Some(bound));
@@ -89,7 +88,7 @@ impl Order {
         (count, None)
     }
 
-    /// Counts the keys from `start` on, and before `end`, with the deleted ones.
+    /// Counts the keys in `start..end`, including tombstones.
     pub(in crate::store) fn count_all(
         &self,
         start: &[u8],
@@ -104,7 +103,7 @@ impl Order {
         self.sections_of((start, end), meter).map(count).sum()
     }
 
-    /// Divides a range at the bounds of the sections. Each part but the first and the last has its whole section.
+    /// Splits a range at the section boundaries. Every part except the first and the last covers a whole section, and is returned with that section.
     fn sections_of<'a>(
         &'a self,
         (start, end): Bounds<'a>,
@@ -127,8 +126,7 @@ impl Order {
         })
     }
 
-    /// Returns the chunks of a range as [`chunks_of`](Order::chunks_of) does, each with its bound and with
-    /// the positions of the range's keys.
+    /// Returns the chunks that overlap a range, as [`chunks_of`](Order::chunks_of) does. Each comes with its lower bound, and with the positions of its keys that are in the range.
     fn parts_of<'a>(
         &'a self,
         (start, end): Bounds<'a>,
@@ -142,7 +140,7 @@ impl Order {
             crate::store::steps::count(1);
             meter.charge(usize::from((number + 1).is_multiple_of(COUNTED_SUMS)));
 
-            // Only the first chunk may have earlier keys, and only the last one later keys.
+            // Only the first chunk can have keys before `start`, and only the last chunk keys at or after `end`.
             let first = if **bound < *start { chunk.first_from(start) } else { 0 };
             let after = match end {
                 Some(end) if chunks.peek().is_none() => chunk.first_from(end).max(first),
@@ -152,7 +150,7 @@ impl Order {
         })
     }
 
-    /// Splits the section of a key in the middle, if it has too many chunks.
+    /// Splits the section containing `key` in half, if it has too many chunks.
     pub(super) fn limit_section(&mut self, key: &[u8]) {
         let upto = (Bound::Unbounded, Bound::Included(key));
         let own = self.section_bounds.range::<[u8], _>(upto).next_back();
@@ -172,7 +170,7 @@ impl Order {
         self.section_bounds.insert(middle, upper);
     }
 
-    /// Joins the section that begins at `bound`, if there is one, to the `previous` section.
+    /// Merges the section that begins at `bound`, if there is one, into the `previous` section.
     pub(super) fn join_section(&mut self, bound: &Key, previous: usize) {
         if let Some(number) = self.section_bounds.remove(bound) {
             let count = self.sections.remove(number).chunks;
@@ -180,7 +178,7 @@ impl Order {
         }
     }
 
-    /// Adds `count` chunks from the one at `bound` on to a section.
+    /// Assigns `count` chunks to `section`, starting with the chunk at `bound`.
     fn assign(&mut self, bound: &Key, count: usize, section: usize) {
         for (_, number) in self.bounds.range::<Key, _>(bound..).take(count) {
             self.chunks[*number].section = section;

@@ -1,4 +1,4 @@
-//! Stores that begin with an import, in whose revision a key may change several times.
+//! Tests stores that were imported from etcd, where a key may change several times within one revision.
 
 use std::collections::BTreeMap;
 
@@ -23,14 +23,14 @@ fn import(versions: &[Version]) -> Store {
     store
 }
 
-/// Returns the keys that `history` leaves at a revision.
+/// Returns the keys that exist at `revision`, computed by replaying `history`.
 fn replayed(history: &[Version], revision: u64) -> Vec<KeyValue> {
     let past = history.iter().filter(|version| version.revision().0 <= revision);
     let last: BTreeMap<_, _> = past.map(|version| (version.key(), version)).collect();
     messages(&Vec::from_iter(last.into_values().filter(|it| !it.is_deleted()).cloned()), true)
 }
 
-/// Reads all events that a new watcher may get, as few as possible at a time.
+/// Reads all events that are available to a new watcher, with the smallest possible budget per read.
 fn watched(store: &Store, filter: &Filter) -> Vec<Version> {
     let mut cursor = Cursor::at(store.first_event());
     let mut found = Vec::new();

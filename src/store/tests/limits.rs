@@ -1,4 +1,4 @@
-//! Tests the work and the memory that requests cost.
+//! Tests the limits on the work and the memory that a request may use.
 
 use super::*;
 use crate::proto::etcdserverpb::Compare;
@@ -167,7 +167,7 @@ fn defragmentation_moves_values_and_changes_nothing() {
     assert!(!new.is(&old) && store.events.back().is_some_and(|event| event.is(new)));
 }
 
-/// Returns a transaction that puts a key after its operations, so that it is logged.
+/// Returns a transaction with `operations` followed by a put, so that the limits for logged transactions apply.
 fn logged(operations: impl IntoIterator<Item = Request>) -> TxnRequest {
     let put = Request::RequestPut(PutRequest { key: "a".into(), ..PutRequest::default() });
     let success = operations.into_iter().chain([put]).map(|it| RequestOp { request: Some(it) });
@@ -178,7 +178,7 @@ fn repeated(range: RangeRequest, times: usize) -> TxnRequest {
     logged(vec![Request::RequestRange(range); times])
 }
 
-/// Returns the result of a transaction that pauses often, and its work.
+/// Applies a transaction with frequent pauses. Returns its result and the work that it took.
 fn work_of(store: &mut Store, txn: &TxnRequest, responds: bool) -> (Result<(), StoreError>, u64) {
     let began = store.work();
     let mut applied = store.begin(Command::Txn(Box::new(txn.clone())), responds, began + 100);

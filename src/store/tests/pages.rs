@@ -1,4 +1,4 @@
-//! Checks the counts of pages, and what they cost beside writes.
+//! Tests the `count` in the pages of a paginated list, and the cost of computing it during concurrent writes.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +7,7 @@ use crate::prng::Prng;
 
 const PAGE: usize = 50;
 
-/// Returns a key below `k/`. Neighbouring numbers are far apart.
+/// Returns a key with the prefix `k/`. Consecutive numbers give keys that sort far apart.
 fn key(number: usize) -> String {
     format!("k/{:08x}", (number as u32).wrapping_mul(0x9e37_79b1))
 }
@@ -16,7 +16,7 @@ fn create(store: &mut Store, numbers: std::ops::Range<usize>) {
     numbers.for_each(|number| drop(store.apply(&set(&key(number), ""))));
 }
 
-/// A list of the keys below `k/`.
+/// A paginated list of the keys with the prefix `k/`, as the request for its next page.
 struct List(RangeRequest);
 
 impl List {
@@ -27,7 +27,7 @@ impl List {
         List(RangeRequest { key, range_end, limit, sort_order: order.into(), ..Default::default() })
     }
 
-    /// Reads the next page at once. Returns its count, and its real steps.
+    /// Reads the next page without pausing. Returns the response's `count`, and the steps that the test counters recorded.
     fn next(&mut self, store: &mut Store) -> (usize, u64) {
         let mut reading = store.read(self.0.clone()).expect("the revision is kept");
         let before = steps::total();
@@ -36,7 +36,7 @@ impl List {
         (self.pass(&mut reading).count as usize, steps)
     }
 
-    /// Moves behind the keys of a complete read.
+    /// Takes the response of a completed read, and advances the list past the returned keys.
     fn pass(&mut self, reading: &mut Reading) -> RangeResponse {
         let response = reading.response();
         self.0.revision = reading.revision().0.cast_signed();
@@ -81,7 +81,7 @@ fn many_lists_keep_their_counts_beside_a_fast_one_and_beside_single_pages() {
     let mut store = upgraded();
     create(&mut store, 0..KEYS);
 
-    // Three lists share each revision.
+    // Start three lists at each revision.
     let mut lists = Vec::new();
     for number in 0..300 {
         create(&mut store, KEYS + number / 3..KEYS + (number + 1) / 3);
@@ -203,7 +203,7 @@ fn replace(store: &mut Store, source: &mut Store) {
     store.loaded();
 }
 
-/// Returns the keys that have a value, without the help of the order.
+/// Returns all live keys, without using the sorted index that is under test.
 fn live_keys(store: &Store) -> BTreeSet<Bytes> {
     let live = store.newest.iter().filter(|version| !version.is_deleted());
     live.map(|version| Bytes::copy_from_slice(version.key())).collect()
@@ -213,7 +213,7 @@ fn plain_count(keys: &BTreeSet<Bytes>, request: &RangeRequest) -> usize {
     keys.iter().filter(|key| request.key <= **key && **key < request.range_end).count()
 }
 
-/// Applies a random command: mostly a create, an overwrite or a delete, and seldom the delete of a range.
+/// Applies a random command: usually a create, an overwrite or a delete of one key, and rarely a range delete.
 fn write(store: &mut Store, prng: &mut Prng) {
     let key = key(prng.below(8_000) as usize);
     store.apply(&match prng.below(1_000) {

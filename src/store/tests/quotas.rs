@@ -1,4 +1,4 @@
-//! Tests of the sums and the limits of quotas. Those of the service show which writes pass.
+//! Tests the usage accounting and the limits of prefix quotas. The service's tests cover which requests are accepted.
 
 use std::assert_matches;
 

@@ -1,4 +1,4 @@
-//! Checks the order that a recovering store builds at its end, and what that costs.
+//! Tests the bulk sort that builds the sorted index at the end of recovery, and its cost.
 
 use super::*;
 use crate::prng::Prng;
@@ -7,13 +7,13 @@ use crate::store::steps::accesses;
 const KEYS: usize = 20_000;
 const MIN_KEYS: usize = 100;
 
-/// Returns a key with a long prefix, in one of ten folders. Neighbouring numbers are far apart.
+/// Returns a key with a long prefix, under one of ten tenants. Consecutive numbers give keys that sort far apart.
 fn scattered(number: usize) -> String {
     let id = (number as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     format!("/registry/tenants/t{}/devices/{id:016x}", number % 10)
 }
 
-/// Returns a store that was told before each of its keys how many are left.
+/// Fills a store as recovery does: before each put, it reports the number of remaining keys, so that the store may defer its sorted index.
 fn recovered(key: impl Fn(usize) -> String) -> Store {
     let mut store = upgraded();
     for number in 0..KEYS {
@@ -72,7 +72,7 @@ fn the_order_stays_for_ascending_keys_for_few_further_ones_and_for_its_readers()
     store.close(&view);
     assert!(store.defer_order(KEYS, MIN_KEYS).is_some());
 
-    // A log that has needed the order will probably need it again.
+    // A log that has needed the sorted index once will probably need it again, so the index is not deferred.
     let mut store = filled();
     store.apply(&delete_range(b'a', b'b'));
     assert!(store.defer_order(KEYS, MIN_KEYS).is_none());
@@ -91,7 +91,7 @@ fn a_command_on_a_range_pauses_until_the_order_is_built() {
     assert!(turns > 50 && store.is_ordered(), "{turns} turns");
 }
 
-/// Returns keys that are prefixes of each other, end with zeros, or differ only after many bytes.
+/// Returns a random key that is hard to sort: such keys are prefixes of each other, end with zeros, or differ only after many bytes.
 fn awkward(prng: &mut Prng) -> Bytes {
     let mut key = vec![b'a' + prng.below(3) as u8];
     key.resize([1, 15, 40][prng.below(3) as usize], 0);
@@ -112,7 +112,7 @@ let prng = &mut Prng::new(seed);
             if turn == deferred_at {
                 deferring.defer_order(usize::MAX, 0);
             }
-            // A change in the middle of a sort starts that over.
+            // A write in the middle of building the sorted index must restart the build.
             if prng.below(1_500) == 0 {
                 deferring.need_order();
                 deferring.sort(deferring.work() + prng.below(400));

@@ -1,10 +1,10 @@
-//! Tests of the watches that start below the compaction, and of the summary of deletes.
+//! Tests watches that start below the compacted revision, and the summary of deletes that they rely on.
 
 use super::*;
 use crate::proto::etcdserverpb::PutRequest;
 use crate::types::{Supplement, UserId};
 
-/// Returns the verdict on a watch of a range. The check pauses at every opportunity.
+/// Checks whether a watch on a range can resume at `start`, and returns the outcome. The check pauses at every opportunity.
 fn resume(store: &Store, (key, range_end): (&[u8], &[u8]), start: u64) -> Resumed {
     let key = key.into();
     let range_end = range_end.into();
@@ -106,7 +106,7 @@ fn store_after(commands: impl IntoIterator<Item = Command>) -> Store {
     store
 }
 
-/// Returns whether a snapshot or a backup has the key "secret", in a version or in its summary.
+/// Returns whether a snapshot or a backup contains the key "secret", in a version or in the summary of deletes.
 fn saves_secret(store: &mut Store, reader: Reader) -> bool {
     let mut view = store.open_snapshot(reader);
     let mut keys = Vec::new();
@@ -150,7 +150,7 @@ fn a_watch_still_gets_the_delete_at_which_a_client_has_compacted() {
     assert_eq!(store.first_event(), Revision(3));
     assert_eq!(events_after(&store, Revision(2)), [(b's', 3)]);
 
-    // A member that has only the snapshot ends that watch as compacted.
+    // The snapshot omits the delete, so a member restored from it cancels the same watch as compacted.
     let copy = restored(&mut store);
     assert_eq!(resume(&copy, (b"secret", b""), 3), Resumed::Missed);
     assert_eq!((copy.first_event(), copy.history_hash()), (Revision(4), store.history_hash()));
@@ -185,7 +185,7 @@ fn a_requested_compaction_spares_the_watches_that_need_no_erased_name() {
     assert_eq!(resume(&store, (b"quiet", b""), 4), quiet);
     assert_eq!(resume(&store, (b"b", b""), 5), Resumed::Missed);
 
-    // Revision 4 has only a put.
+    // Revision 4 has a put but no delete, so a watch can still resume there after a client compacts to it.
     let compactions = [requested_compaction(4), Command::Compact(Revision(6))];
     let store = store_after(writes().into_iter().chain(compactions));
     assert_eq!(resume(&store, (b"quiet", b""), 4), quiet);

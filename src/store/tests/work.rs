@@ -1,11 +1,11 @@
-//! Counts the hashes, look-ups, allocations and cache misses of writes, trimming, snapshots and watches.
+//! Tests how many hashes, lookups, allocations and cache misses are caused by writes, trimming, snapshots and watches.
 
 use super::*;
 use crate::store::steps::{Accesses, accesses};
 use crate::types::{Entry, EntryBuilder, EntryKind, Index, Term};
 
 const KEYS: usize = 2_000;
-/// A prefetch may find another key whose hash is similar.
+/// The tolerance for the expected counts. For example, a prefetch may hit another key with a similar hash.
 const FEW: usize = KEYS / 50;
 
 fn entry_of(commands: impl IntoIterator<Item = Command>) -> Entry {
@@ -14,7 +14,7 @@ fn entry_of(commands: impl IntoIterator<Item = Command>) -> Entry {
     builder.seal(Index(1), Term(1))
 }
 
-/// Returns an entry that puts each key once.
+/// Returns a log entry that puts each key once.
 fn puts() -> Entry {
     entry_of((0..KEYS).map(|key| set(&format!("k{key:06}"), "value")))
 }
@@ -30,7 +30,7 @@ fn apply_entry(store: &mut Store, entry: &Entry) -> Vec<Applied> {
     results
 }
 
-/// Returns a store in which each key has this many versions.
+/// Returns a store in which each key has been written `times` times.
 fn written(times: usize) -> Store {
     let mut store = upgraded();
     (0..times).for_each(|_| drop(apply_entry(&mut store, &puts())));
@@ -41,14 +41,14 @@ fn written(times: usize) -> Store {
 fn a_put_hashes_its_key_once_and_looks_it_up_once_in_each_table() {
     let mut store = upgraded();
     let entry = puts();
-    // A slot that grows reads its other keys.
+    // Reserve capacity first: a hash table segment that grows reads its other keys, which would distort the counts.
     store.newest.reserve(16 * KEYS);
     store.older.reserve(16 * KEYS);
 
     let created = accesses(|| drop(apply_entry(&mut store, &entry)));
     assert_eq!((created.hashes, created.look_ups), (KEYS, KEYS));
 
-    // The first overwrite adds the key to `older`, and the second one gives it a queue.
+    // Repeat to cover every case: the first overwrite adds the key to the table of replaced versions, the second allocates its queue, and the third appends to that queue.
     for _ in 0..3 {
         let Accesses { hashes, look_ups, misses } =
             accesses(|| drop(apply_entry(&mut store, &entry)));
@@ -73,7 +73,7 @@ fn a_put_allocates_only_its_version_and_seldom_a_longer_queue() {
     let mut store = written(3);
     let entry = puts();
 
-    // The queue of each key has room for four versions, and then doubles.
+    // Each key's queue of replaced versions starts with capacity 4 and then doubles, which costs the second allocation.
     for each in [1, 1, 2, 1, 1, 1, 2] {
         let counted = allocation_counter::measure(|| drop(apply_entry(&mut store, &entry)));
         let expected = each * KEYS..each * KEYS + FEW;
