@@ -1,4 +1,4 @@
-//! The actions that a replica requests. `server/executor/driver.rs` executes them in order.
+//! Defines the outputs of a replica: responses to client requests, actions and log events. A replica does no I/O itself, so the driver (`server/executor/driver.rs`) executes its actions, in order.
 
 use bytes::Bytes;
 
@@ -18,20 +18,20 @@ use crate::types::{
     NodeId, Revision, SnapshotMeta,
 };
 
-/// The outcome of requests. `R` is the service's handle for the reply to a client.
+/// The outcome of one or more client requests. `R` is the handle by which the service finds the client of a request.
 #[derive(Debug)]
 pub enum Answer<R> {
-    /// Answer these reads from the store, which has applied all entries that they must see.
+    /// Serve these linearizable reads from the store, which has applied all entries that they must see.
     Serve(Vec<R>),
-    /// Answer these writes. They are committed, with these results.
+    /// These writes are committed and applied, with these results.
     Written(Vec<(R, Applied)>),
-    /// Answer these requests with a failure.
+    /// These requests have failed.
     Failed(Vec<R>, Failure),
-    /// Send the clients of these requests to other servers. The requests had no effect.
+    /// This server cannot serve these requests, so their clients should try another member. The requests had no effect.
     SentAway(Vec<R>, Unready),
 }
 
-/// One action.
+/// An effect that the driver must execute for the replica, such as sending a message or writing to the disk.
 #[derive(Debug)]
 pub enum Action {
     /// Send a message over the peer link to `to`. It may be dropped; Raft tolerates that.
@@ -41,18 +41,16 @@ pub enum Action {
         /// The message.
         message: PeerMessage,
     },
-    /// Write to the disk, then pass [`DiskDone`](super::Input::DiskDone). If the disk is full
-    /// and the op can wait, pass [`DiskFull`](super::Input::DiskFull) instead. After any other
-    /// failure, end the process.
+    /// Write to the disk, then pass [`DiskDone`](super::Input::DiskDone) to the replica. If the disk is full and the operation can wait for free space, pass [`DiskFull`](super::Input::DiskFull) instead. After any other failure, end the process.
     Write {
-        /// The queue. At most one of its writes is in flight.
+        /// The queue that the write belongs to. Each queue has at most one write in flight.
         queue: DiskQueue,
         /// The write.
         op: DiskOp,
     },
     /// Read from the disk; then pass [`FileRead`](super::Input::FileRead).
     Read(FileRead),
-    /// Free this memory in small steps.
+    /// Free this memory in small steps, so that the event loop does not stall.
     Free(Box<Garbage>),
     /// Send a gossip datagram.
     SendPacket {
@@ -89,12 +87,12 @@ pub enum Action {
     },
     /// Resolve each `host:port`, then pass [`Addresses`](super::Input::Addresses), also after a failure.
     LookUp(Vec<String>),
-    /// Open the peer links. This server has entered a cluster.
+    /// Open the peer links, because this server has joined or bootstrapped a cluster.
     EnterCluster {
-        /// Its cluster.
+        /// The id of the cluster.
         cluster: ClusterId,
     },
-    /// Record this [ending](super::startup::end), and end the process. Only a removed server drains first.
+    /// [Record](super::startup::end) this shutdown reason in the data directory, and end the process. A removed server drains its requests first; any other stops at once.
     End(Ending),
     /// End the process at once. An older process runs with this server's identity, and both would
     /// vote under one id.
@@ -102,100 +100,97 @@ pub enum Action {
         /// The address of the other process.
         at: String,
     },
-    /// Stop at once, and heal if this [is damage](RecoveryError::is_damage). The snapshot that fills
-    /// the store cannot be read.
+    /// Stop at once, because a snapshot or log entries that the store needs cannot be read. If the error [is corruption](RecoveryError::is_damage), heal: replace the data with a copy from the peers.
     Fail(RecoveryError),
-    /// Stop at once, and heal. The store differed from that of a majority at this index.
+    /// Stop at once, and heal from the peers. At this index, the hash of the store differed from that of a majority.
     Differs(Index),
-    /// Stop at once, and heal. The log lacks entries that this server has acknowledged.
+    /// Stop at once, and heal from the peers. The log lacks entries that this server has acknowledged.
     LostEntries {
-        /// An entry that the leader knows this server to have had.
+        /// An index that this server has acknowledged, according to the leader.
         commit: Index,
         /// The last entry of the log.
         last: Index,
     },
-    /// Delete the damaged files that were quarantined. This server has caught up.
+    /// Delete the quarantined corrupt files. This server has caught up, so they are no longer needed.
     Healed,
-    /// Delete these quarantines of a [`Rejoin`]. This server has caught up with the cluster whose data they have.
+    /// Delete these quarantine directories, which hold this server's data from before a [`Rejoin`]. The server has caught up with the same cluster again, so that data is no longer needed.
     Rejoined(Vec<String>),
-    /// Call [`guard`](super::startup::guard) before any later action.
+    /// Call [`guard`](super::startup::guard) before any later action. It writes a file that keeps etcd from starting in this data directory.
     Guard,
-    /// End the process at once. The disk has no room for a copy beside the damaged files.
+    /// End the process at once. Healing cannot complete, because the disk has no space for a new copy of the data beside the quarantined corrupt files.
     NoRoomToHeal,
-    /// End the process at once. The leader has sent data in this format, which only a later release knows.
+    /// End the process at once. The leader has sent data in this format, which only a later release supports.
     UnknownFormat(Format),
     /// Log and count this event.
     Event(Event),
-    /// Check this step. It comes only if [`Tuning::traces`](super::Tuning::traces) is set.
+    /// Pass this internal step to the simulator's invariant checks. Emitted only if [`Tuning::traces`](super::Tuning::traces) is set.
     Trace(Step),
 }
 
-/// The reason why a replica ends by itself.
+/// The reason why a replica shuts itself down.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Ending {
-    /// It was removed from its cluster. Its log may have entries that the cluster lacks, so it may only
-    /// return as a new server.
+    /// This server was removed from its cluster. Its log may have entries that the cluster lacks, so it may only return as a new server.
     Removed(AfterRemoval),
-    /// Another cluster has replaced its own. The text is for the operator.
+    /// This server is fenced, because another cluster has replaced its own. The text explains this to the operator.
     Superseded(String),
-    /// It is restored, and knows its cluster now. Its process starts again.
+    /// This server has restored data, and has now bootstrapped or discovered its cluster. The process restarts to enter it.
     Founded(Box<Founded>),
-    /// It has no entry, snapshot or vote, and gives its cluster up. Its process starts again as a new server,
-    /// of this cluster if there is one.
+    /// This server has no entry, snapshot or vote, and abandons its cluster. The process restarts as a new server, which belongs to the given cluster, if any.
     Blank(Option<ClusterId>),
 }
 
 /// The next step of a removed server, once it has quarantined its files.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AfterRemoval {
-    /// It exits with success. If it is started again, it joins as a new server.
+    /// Exit with success. If the server is started again, it joins as a new server.
     Stop,
-    /// It exits with success, and no server may start in its directory again.
+    /// Exit with success, and allow no server to start in this data directory again.
     StayOut,
-    /// It exits with a failure, so that its supervisor starts it again. Its cluster expects a server at its address.
+    /// Exit with a failure, so that the supervisor restarts the process. The cluster expects a server at this address.
     Fail,
-    /// It was only silent for too long. Its process starts again, and joins this cluster.
+    /// Restart and join the same cluster again. The server was removed only because it was unreachable for too long.
     Rejoin(Rejoin),
 }
 
-/// The cluster that a server has founded or found.
+/// The cluster that a restored server has bootstrapped or discovered.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Founded {
-    /// Its id.
+    /// The id of the cluster.
     pub cluster: ClusterId,
-    /// The first configuration, if this server is one of its voters and has the state that it begins with.
+    /// The initial configuration, if this server is one of its voters and has the cluster's initial data.
     pub first: Option<Configuration>,
     /// The address of another member.
     pub seed: Option<String>,
 }
 
-/// A queue of writes. They are executed one after another.
+/// Identifies a queue of disk writes. The writes of one queue are executed one after another; different queues run concurrently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DiskQueue {
     /// The log, and everything that must be written in order with it.
     Log,
-    /// Spare segments for the log.
+    /// Spare segments: preallocated files in which the log will continue.
     Spare,
     /// The snapshot of this server's own store.
     Snapshot,
-    /// The mark of the log's end.
+    /// The end mark: a file that records how far the log reaches, so that recovery can detect a lost tail.
     Mark,
 }
 
-/// A step that no other action shows.
+/// An internal step of the replica, traced for the simulator's invariant checks because no other action reveals it.
 #[derive(Clone, Debug)]
 pub enum Step {
-    /// Raft gave this to the log.
+    /// Raft has passed this state to the log writer.
     Persist(Persist),
-    /// Everything up to this number is durable, and Raft is notified.
+    /// All `Ready`s up to this number are durable, and Raft is notified.
     Persisted(ReadyNumber),
     /// A committed entry is passed on to be applied.
     Applied(Entry),
     /// After the entry at this index, the keys and the history of the store had these hashes.
     Hashed(Index, StateHash, StateHash),
-    /// A snapshot of the store begins.
+    /// A local snapshot begins, with a new view of the store.
     ViewOpened,
-    /// It gets these versions. The last ones come with its first readable revision and its last one.
+    /// The local snapshot includes these key versions. The last page also carries the snapshot's first readable revision and its last revision.
     Viewed(Vec<Version>, Option<(Revision, Revision)>),
     /// The replica creates a cluster with this first entry.
     Founding(HardState, Entry),
@@ -213,12 +208,12 @@ pub enum Event {
     },
     /// This leader stepped down on its own.
     SteppedDown(StepDown),
-    /// This leader transfers leadership, because its disk takes fewer writes than those of a majority.
+    /// This leader transfers leadership, because its disk is slower than those of a majority and delays the writes.
     DiskOverloaded {
         /// The target of the transfer.
         successor: NodeId,
     },
-    /// This leader transfers leadership to a voter with a higher priority.
+    /// This leader transfers leadership to a voter with a higher `leader-priority`.
     Preferred {
         /// The target of the transfer.
         successor: NodeId,
@@ -230,55 +225,55 @@ pub enum Event {
         /// The reason, in words.
         reason: String,
     },
-    /// A client asked for the removal of this member, or of this server.
+    /// A client has requested the removal of the given member, or of this server if `None`.
     RemovalAsked(Option<NodeId>),
-    /// That client stopped waiting before the member was removed.
+    /// A client that requested a removal stopped waiting before the member was removed.
     RemovalUnfinished,
     /// A new configuration was committed.
     Configured(Configuration),
     /// This server was removed from its cluster without a pending request to leave.
     Removed,
-    /// This server was removed for its silence, and joins again.
+    /// This server was removed because it was unreachable for too long, and joins again.
     TimedOut,
-    /// A member without a vote has the lowest memory limit, which bounds the history of all.
+    /// A non-voter has the lowest memory limit, which bounds the history that all members keep.
     SmallNonVoter {
-        /// Its name.
+        /// The name of the non-voter.
         name: String,
-        /// Its memory limit.
+        /// The memory limit of the non-voter.
         max_memory_bytes: usize,
     },
-    /// A peer's message was refused.
+    /// A peer's message was rejected as invalid.
     BadMessage {
         /// The sender.
         from: NodeId,
         /// The cause.
         cause: String,
     },
-    /// A gossip member changed.
+    /// Gossip has reported a change of a member.
     Member {
-        /// Its name.
+        /// The name of the member.
         name: String,
-        /// Its id.
+        /// The node id of the member.
         id: NodeId,
-        /// Its new state.
+        /// The new gossip state of the member.
         state: crate::gossip::State,
     },
-    /// A gossip message was refused.
+    /// A gossip message was rejected.
     BadGossip {
         /// The sender.
         from: String,
         /// The cause.
         cause: String,
     },
-    /// This server has neither found nor created a cluster yet.
+    /// This server has neither joined nor bootstrapped a cluster yet, for this reason.
     NoCluster(Waiting),
     /// A snapshot of this server's store is durable.
     SnapshotTaken {
-        /// The index of its last entry.
+        /// The index of the last entry that the snapshot covers.
         index: Index,
-        /// Its size.
+        /// The size of the snapshot file.
         len_bytes: u64,
-        /// The time from the cut until it was durable.
+        /// The time from the start of the snapshot until it was durable.
         took_ms: u64,
     },
     /// The disk is full, so a snapshot of this server's store was dropped. It is retried later.
@@ -287,70 +282,70 @@ pub enum Event {
     SnapshotInstalled(SnapshotMeta),
     /// A snapshot from the leader was dropped.
     SnapshotRejected(Rejection),
-    /// A snapshot from the leader is damaged and will be dropped.
+    /// A snapshot from the leader is corrupt and will be dropped.
     DamagedSnapshot(String),
-    /// A check for damage has a result.
+    /// A check for corruption has a result.
     Integrity(Integrity),
     /// The alarms changed.
     Alarms {
-        /// Those that are raised now.
+        /// The alarms that are raised now.
         alarms: Alarms,
         /// The memory limit of this server.
         max_memory_bytes: usize,
     },
-    /// The data that this server is loading has passed its memory limit.
+    /// The data that this server is loading exceeds its memory limit.
     Oversized {
         /// The memory of the keys so far.
         key_bytes: usize,
-        /// The memory of their history so far.
+        /// The memory of the keys' history so far.
         history_bytes: usize,
         /// The limit.
         max_memory_bytes: usize,
     },
-    /// This sole voter has dropped the history before this revision, to start within its memory limit.
+    /// This server, the only voter, has dropped the history before this revision in order to start within its memory limit.
     HistoryDropped(Revision),
-    /// A client has asked for a backup in a format without quotas, and the store has some.
+    /// A client has requested a backup in an older format, which omits the prefix quotas that the store has.
     BackupLacksQuotas,
-    /// This server has begun to send its clients away, for this reason; or it has ceased to.
+    /// This server has begun to reject calls for the given reason, so that clients try another member. `None` means that it accepts calls again.
     SendsAway(Option<Unready>),
-    /// This server has no leader, and has reached no majority for long. These voters are missing.
+    /// This server has no leader, and has been unable to reach a majority for a call timeout or longer. Contains the names of the unreachable voters.
     NoMajority(Vec<String>),
-    /// The operator should know this about this server.
+    /// This server is in a special situation that the operator should be told about.
     Caveat(Caveat),
-    /// The disk has become slow, and a durable write took this many ms; or it is fast again.
+    /// The disk has become slow: a durable write took this many ms. `None` means that it is fast again.
     SlowDisk(Option<u64>),
-    /// The link of this peer has become slow, and took this many ms; or all are fast again.
+    /// The link to this peer has become slow: a round trip or a message took this many ms. `None` means that all links are fast again.
     SlowLink(Option<(u64, NodeId)>),
-    /// The clock of the member with this name is ahead by this many ms, or behind; or it agrees again.
+    /// The clock of the named member is ahead of this server's by this many ms (behind, if negative). `None` means that the clocks agree again.
     ClockSkew(String, Option<i64>),
-    /// A member answers over its link, but has answered no probe over UDP for long.
+    /// A member responds over its peer link, but has not responded to gossip probes over UDP for a long time.
     UdpBlocked {
-        /// Its name.
+        /// The name of the member.
         name: String,
         /// The address to which the probes go.
         addr: String,
     },
-    /// The room left in the log changed.
+    /// The free space for the log has changed to this level.
     LogRoom(LogRoom),
-    /// The server with this name runs a release before the previous one, and is refused.
+    /// The server with this name is rejected, because its release is older than the previous release.
     Outdated(String),
-    /// A server cannot join, because it does not know the cluster's format.
+    /// A server cannot join, because its release does not support the cluster's data format.
     TooOld {
-        /// Its name.
+        /// The name of the server.
         name: String,
-        /// The latest format that it knows.
+        /// The latest format that the server supports.
         known: Format,
-        /// The format that it must know.
+        /// The format that the cluster requires.
         required: Format,
     },
-    /// This leader has found that all members run the new release, and the way back is open.
+    /// This leader has found that all members run the new release. The upgrade is not finalized, so a rollback is still possible.
     UnfinishedUpgrade {
-        /// The time after which it finishes the upgrade, if it does.
+        /// The time after which the leader finalizes the upgrade, or `None` if an operator must do so.
         after_ms: Option<u64>,
     },
-    /// This leader has proposed the format that closes the way back.
+    /// This leader has proposed to raise the store to this format, which makes a rollback impossible.
     FinishingUpgrade(Format),
-    /// Another living server has this server's name.
+    /// Another live server has the same name as this server.
     Namesake {
         /// The name.
         name: String,
@@ -359,41 +354,41 @@ pub enum Event {
     },
     /// A member of a cluster that this one has replaced keeps dialing this server.
     FormerMember {
-        /// Its node id.
+        /// The node id of the former member.
         id: NodeId,
         /// The host from which it dials.
         host: String,
     },
-    /// A member of another cluster answers at the address of a seed or a member.
+    /// A member of another cluster responds at the address of a seed or a member.
     Neighbour {
-        /// Its name.
+        /// The name of the foreign member.
         name: String,
-        /// The address that it advertises.
+        /// The address that the foreign member advertises.
         at: String,
-        /// Its cluster.
+        /// The cluster of the foreign member.
         cluster: ClusterId,
     },
-    /// A client of this server asks for a change of the member with this id in etcd's API.
+    /// A client of this server has requested a change of the member that has this id in etcd's API.
     ChangeAsked(ChangeKind, u64),
-    /// The server with this name wants to join at the address of a member that a tool has removed.
+    /// The server with this name tries to join at the address of a member that was removed through etcd's API.
     Barred(String),
     /// This leader does not admit a server.
     JoinRefused {
-        /// Its name.
+        /// The name of the rejected server.
         name: String,
         /// The reason, in words.
         reason: String,
     },
-    /// This leader has moved, and logs no new address until the member with this name answers.
+    /// This leader has a new address. It records no new addresses in the log until the member with this name responds or is removed.
     MoveAwaits(String),
-    /// A learner has caught up, and gets no vote yet.
+    /// A learner has caught up, but is not promoted while a voter is lagging.
     LearnerWaits {
-        /// Its name.
+        /// The name of the learner.
         name: String,
-        /// The name of a voter that does not keep up.
+        /// The name of the lagging voter.
         voter: String,
     },
-    /// A server wants to join with the name of a living member.
+    /// A server wants to join with the name of a live member.
     NameTaken {
         /// The name.
         name: String,
@@ -402,12 +397,12 @@ pub enum Event {
     },
 }
 
-/// An event of the checks for damage.
+/// A result of the checks for corruption in the files and in the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Integrity {
-    /// A file of this server is damaged, and will be repaired.
+    /// A file of this server is corrupt, and will be repaired.
     FileDamaged(FileName),
-    /// All damage in the files is repaired.
+    /// All corrupt files are repaired.
     FilesRepaired,
     /// A version in this server's store has a wrong checksum.
     MemoryDamaged,

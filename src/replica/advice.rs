@@ -1,30 +1,30 @@
-//! Words the advice that the log, `/readyz` and `mokv status` show, with the flags that this server has.
+//! The troubleshooting advice that the log, `/readyz` and `mokv status` show. The texts name the flags that the server was started with: mökv's own, or etcd's.
 
 use super::failure::SPENT_FORCE_REMEDY;
 use super::waiting::Waiting;
 
-/// The user's flags, as advice names them.
+/// The flag names and instructions to insert into advice. They differ between `mokv serve` and `mokv etcd`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FlagNames {
-    /// The flag that has the seeds.
+    /// The flag that lists the seeds.
     pub seeds: &'static str,
-    /// The flag that has the number of founders.
+    /// The flag that sets the number of initial members.
     pub founders: &'static str,
-    /// The flag that has the server's name.
+    /// The flag that sets the server's name.
     pub name: &'static str,
-    /// The flag that has its address for peers.
+    /// The flag that sets the server's peer address.
     pub address: &'static str,
     /// The flag or variable that turns `confirm-joins` on.
     pub confirm_joins: &'static str,
     /// The steps to join a cluster.
     pub to_join: &'static str,
-    /// The steps to create one.
+    /// The steps to create a cluster.
     pub to_create: &'static str,
     /// The flags that turn TLS on.
     pub tls: &'static str,
-    /// The flags with which peers need a certificate.
+    /// The flags that make the server require a certificate from its peers.
     pub peer_ca: &'static str,
-    /// The step after which peers with certificates refuse plaintext.
+    /// The step that makes peers with certificates reject plaintext connections.
     pub to_require_tls: &'static str,
 }
 
@@ -45,29 +45,29 @@ impl Default for FlagNames {
     }
 }
 
-/// A circumstance of one server that the usual advice leaves out.
+/// A special situation of one server, which needs other advice than the usual.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::VariantArray)]
 pub enum Caveat {
-    /// Its `force-new-cluster` has acted, or was refused.
+    /// `force-new-cluster` is still set but is ignored, because it has already been applied or rejected.
     SpentForce,
-    /// It has a new address, and may be a copy.
+    /// The server has a new, unconfirmed address, so its data directory may be a copy of a running member's.
     Displaced,
-    /// It is displaced, and its cluster has removed it.
+    /// The server has a new, unconfirmed address, and its cluster has removed it.
     Removed,
-    /// It serves at a new address, and gives clients the addresses of only some members.
+    /// The server serves at a new address, and omits the client addresses of the members that it has not reached since.
     Unconfirmed,
-    /// Its settings may be from before a move.
+    /// The server advertises an address that its machine does not have, so its settings may predate a move.
     ForeignAddress,
-    /// It has no seeds, so it would bootstrap alone after the loss of its disk, although its cluster has other members.
+    /// The server has `bootstrap` and no seeds, although its cluster has other members. After the loss of its disk, it would bootstrap an empty cluster.
     LeftoverBootstrap,
-    /// It has the setting `non-voter`, and too few voters would remain without it.
+    /// The server has the setting `non-voter`, but keeps its vote because too few voters would remain.
     KeepsVote,
-    /// It lacks that setting, and has the seat of a non-voter.
+    /// The server does not have the setting `non-voter`, but the member list has it as a learner that needs an explicit promotion.
     AwaitsPromotion,
 }
 
 impl Caveat {
-    /// Returns the circumstance and its remedy.
+    /// Returns a text that describes the situation and its remedy.
     #[must_use]
     pub fn advice(self, FlagNames { seeds, address, .. }: &FlagNames) -> String {
         match self {
@@ -110,7 +110,7 @@ const LISTENING: &str =
     "this server listens for a cluster that lists its address, before it creates one";
 
 impl Waiting {
-    /// Returns the reason and its remedy.
+    /// Returns a text that describes why the server waits, and the remedy.
     #[must_use]
     pub fn advice(&self, flags: &FlagNames) -> String {
         let FlagNames { seeds, confirm_joins, to_join, to_create, .. } = flags;
@@ -183,7 +183,7 @@ impl Waiting {
         }
     }
 
-    /// Returns the advice for a server that has found a cluster.
+    /// Returns the advice for a server that has discovered a cluster and waits to be admitted.
     fn admission_advice(&self, flags: &FlagNames) -> String {
         let seeds = flags.seeds;
         match self {
@@ -209,7 +209,7 @@ impl Waiting {
         }
     }
 
-    /// Returns the advice for a server that would found a cluster.
+    /// Returns the advice for a server that waits to bootstrap a cluster.
     fn founding_advice(&self, FlagNames { seeds, founders, name, .. }: &FlagNames) -> String {
         match self {
             Waiting::TooFew { found, needed } => format!(

@@ -1,11 +1,10 @@
-//! Applies committed entries to the store, and keeps the store in order.
+//! Applies committed entries to the store. The submodules have the background work on the store: compaction, format upgrades, lease ticks and hash comparisons.
 //!
 //! ```text
 //!   raft ──> backlog ── a budget of work each millisecond ──> store ──> Written, Serve
 //! ```
 //!
-//! Apply pauses when its budget is spent, within an entry or a command if need be, so that Raft and
-//! reads run in between. The applied index and snapshots cover only whole entries.
+//! Apply pauses when its budget is spent, if necessary in the middle of an entry or a command, so that Raft and reads can run in between. The applied index and snapshots cover only whole entries.
 
 mod comparison;
 mod lease_clock;
@@ -37,20 +36,18 @@ use replay::Replay;
 use upgrade::Upgrade;
 use upkeep::Upkeep;
 
-/// The length of the backlog at which further committed entries stay in the log.
+/// The most entries in the apply backlog. Later committed entries stay in the Raft log until the backlog shrinks.
 const MAX_BACKLOG: usize = 16;
-/// The number of entries between two hashes of the store. Each hash takes the whole store.
+/// The number of entries between two hashes of the store for the simulator's checks. Each hash reads the whole store.
 const HASH_INTERVAL: u64 = 16;
-/// At most one key is reserved for this many bytes of the memory limit: the replaced store may still take
-/// most of the memory.
+/// Limits the capacity that is reserved for the keys of a snapshot to one key per this many bytes of the memory limit. The store that the snapshot replaces may still occupy most of the memory.
 const RESERVED_KEY_BYTES: usize = 256;
 
-/// The store, and the work on it.
+/// Owns the store, applies committed entries to it, and runs its background work.
 #[derive(Debug)]
 pub(crate) struct Applier<R> {
     store: Store,
-    /// The last entry that was applied to the store, which never exceeds the commit index, and the
-    /// configuration as of that entry. The revision is that of the last snapshot.
+    /// The last entry that was applied to the store, and the configuration as of that entry. The index never exceeds the commit index. The `revision` field is updated only when a snapshot is opened or installed.
     applied: SnapshotMeta,
     backlog: Backlog<R>,
     upkeep: Upkeep,
@@ -59,7 +56,7 @@ pub(crate) struct Applier<R> {
     comparison: Comparison,
     replay: Option<Replay>,
     growth: Growth,
-    /// The data in this server's files needs more memory than it may take.
+    /// Set if the data in this server's files needs more memory than the limit allows.
     is_oversized: bool,
 }
 
@@ -69,22 +66,23 @@ struct Backlog<R> {
     entries: VecDeque<Committed<R>>,
     /// The size of the entries.
     len_bytes: usize,
-    /// The work that is left of the budget.
+    /// The remaining budget of the current millisecond, in units of store work.
     left: u64,
     /// The time at which apply gets its next budget.
     resume_at_ms: u64,
 }
 
+/// A committed entry in the backlog, and the progress of applying it.
 #[derive(Debug)]
 struct Committed<R> {
     entry: Entry,
-    /// The commands that have not begun.
+    /// The commands that the store has not started yet.
     commands: Commands,
     /// The number of commands that are applied.
     done: u32,
-    /// The most bytes that the commands which this server has admitted copy from present values.
+    /// An upper bound on the bytes that this server's writes in the entry copy from existing values (puts with `ignore_value`).
     copied_bytes: usize,
-    /// The requesters, each with the number of its first command.
+    /// The requesters that wait for results, each with the position of its first command in the entry.
     waiters: VecDeque<(u32, Waiter<R>)>,
 }
 
@@ -93,7 +91,7 @@ impl<R> Backlog<R> {
         Backlog { entries: VecDeque::new(), len_bytes: 0, left: 0, resume_at_ms: 0 }
     }
 
-    /// Renews the `budget` of work each millisecond.
+    /// Resets the remaining work to `budget`, at most once per millisecond.
     fn renew(&mut self, budget: u64, now_ms: u64) {
         if now_ms >= self.resume_at_ms {
             self.resume_at_ms = now_ms + 1;
@@ -107,14 +105,14 @@ impl<R> Backlog<R> {
 pub(crate) struct Progress {
     /// The number of commands that were completed.
     pub(crate) commands: u32,
-    /// The [work](Store::work) of the store.
+    /// The units of [work](Store::work) that the store has spent.
     pub(crate) work: u64,
-    /// The entry, if it is complete.
+    /// The entry, if all its commands are now applied.
     pub(crate) entry: Option<Entry>,
 }
 
 impl<R> Applier<R> {
-    /// Returns an empty store, which is to be loaded from the snapshot `applied`.
+    /// Creates an applier with an empty store. The caller must then load the snapshot that `applied` describes.
     pub(crate) fn new(config: &Config, applied: SnapshotMeta, now_ms: u64) -> Applier<R> {
         Applier {
             store: Store::new(config.hash_seed, config.publishes_changes, config.tuning.trim_steps)
@@ -135,7 +133,7 @@ impl<R> Applier<R> {
         &self.store
     }
 
-    /// Returns the store, for its views. Only the applier changes its keys.
+    /// Returns the store mutably, to open and read views. Callers must not change keys; only the applier does.
     pub(crate) fn reader(&mut self) -> &mut Store {
         &mut self.store
     }
@@ -145,12 +143,12 @@ impl<R> Applier<R> {
         &self.applied
     }
 
-    /// Returns the last entry that is applied or in the backlog.
+    /// Returns the index of the last entry that is applied or in the backlog.
     pub(crate) fn delivered(&self) -> Index {
         self.backlog.entries.back().map_or(self.applied.index, |last| last.entry.index())
     }
 
-    /// Returns whether the store has a part of an entry.
+    /// Returns whether apply is paused in the middle of an entry.
     pub(crate) fn is_within_entry(&self) -> bool {
         self.store.is_paused() || self.backlog.entries.front().is_some_and(|first| first.done > 0)
     }
@@ -159,7 +157,7 @@ impl<R> Applier<R> {
         !self.backlog.entries.is_empty()
     }
 
-    /// Returns whether further committed entries must stay in the log.
+    /// Returns whether the backlog is at its limit, so that later committed entries must stay in the log.
     pub(crate) fn is_full(&self) -> bool {
         self.backlog.entries.len() >= MAX_BACKLOG
     }
@@ -169,7 +167,7 @@ impl<R> Applier<R> {
         self.backlog.len_bytes
     }
 
-    /// Returns the most bytes that this server's writes in the backlog copy from present values.
+    /// Returns an upper bound on the bytes that this server's writes in the backlog copy from existing values.
     pub(crate) fn copied_bytes(&self) -> usize {
         self.backlog.entries.iter().map(|committed| committed.copied_bytes).sum()
     }
@@ -206,61 +204,69 @@ impl<R> Applier<R> {
         });
     }
 
-    /// Renews the `budget` of work each millisecond. Returns whether there is an entry to spend it on.
+    /// Renews the work `budget` if a new millisecond has begun. Returns whether an entry can be applied now.
     pub(crate) fn may_apply(&mut self, budget: u64, now_ms: u64) -> bool {
         self.backlog.renew(budget, now_ms);
         let is_waiting = self.is_surveying() || self.store.is_sorting();
-        // A backup can begin only between two entries, so apply prefers to pause there.
+        // A backup can begin only between two entries. So no entry is started on the last quarter of the budget, where it would probably pause in the middle.
         self.backlog.left > budget / 4 && self.has_backlog() && !is_waiting
     }
 
-    /// Applies the first entry of the backlog as far as the budget goes, and answers its requests.
+    /// Applies the first entry of the backlog until the budget is spent, and responds to the requests that complete.
     pub(crate) fn apply_next(
         &mut self,
         requests: &mut Requests<R>,
         cx: &mut Context<'_, R>,
     ) -> Progress {
         let mut committed = self.backlog.entries.pop_front().expect("the backlog has an entry");
+
         let began = self.store.work();
         let done_before = committed.done;
         let written = self.apply(&mut committed, requests, cx.output);
         let commands = committed.done - done_before;
         let work = self.store.work() - began;
         cx.output.written(written);
+
         if committed.done < committed.entry.count() {
             self.backlog.entries.push_front(committed);
             return Progress { commands, work, entry: None };
         }
+
         assert!(committed.commands.next().is_none(), "an entry has more commands than it says");
-        // Only a faulty leader names a place that its entry does not have.
+        // A waiter is left over only if a faulty leader has reported a position beyond the end of the entry.
         let misplaced = committed.waiters.into_iter().map(|(_, waiter)| waiter).collect();
         requests.fail(misplaced, Failure::OutcomeUnknown, cx.output);
+
         self.entry_applied(&committed.entry, cx);
         self.hash_if_applied(requests, cx);
         Progress { commands, work, entry: Some(committed.entry) }
     }
 
+    /// Advances the applied index and the applied configuration past a completely applied entry.
     fn entry_applied(&mut self, entry: &Entry, cx: &mut Context<'_, R>) {
+        debug_assert!(entry.len_bytes() <= self.backlog.len_bytes, "the backlog counts each entry");
         self.backlog.len_bytes -= entry.len_bytes();
         assert!(entry.index() == self.applied.index.next(), "committed entries come without a gap");
         assert!(entry.term() >= self.applied.term, "terms in the log never decrease");
         self.applied.index = entry.index();
         self.applied.term = entry.term();
+
         if entry.kind() == EntryKind::Configuration {
             let configuration = Configuration::decode(entry.body())
                 .expect("an entry that passed its checksum was written by this code");
             self.applied.configuration = configuration.clone();
-            // A restart applies the log again. Only the latest configuration is reported.
+            // A restart replays old configuration entries, so only the latest configuration is logged.
             if cx.raft.configuration_place().0 == entry.index() {
                 cx.output.event(Event::Configured(configuration));
             }
         }
+
         if entry.index().0.is_multiple_of(HASH_INTERVAL) && !self.is_ahead_of_log() {
             self.trace_hash(cx.output);
         }
     }
 
-    /// Applies further commands of an entry. Returns the results that clients of this server wait for.
+    /// Applies commands of an entry until it is complete or the budget is spent. Returns the results that clients of this server wait for.
     fn apply(
         &mut self,
         committed: &mut Committed<R>,
@@ -271,35 +277,38 @@ impl<R> Applier<R> {
         let until = self.store.work().saturating_add(self.backlog.left);
         let mut written = Vec::with_capacity(waiters.len());
         let mut upcoming = Upcoming::new(commands.raw());
+
         while *done < entry.count() && self.store.work() < until {
             let applied = if self.store.is_paused() {
                 self.store.resume(until)
             } else {
+                // The store builds a response only if a requester waits for it here.
                 let responds = waiters.front().is_some_and(|(at, waiter)| {
                     at == done && matches!(waiter, Waiter::Local(_) | Waiter::Delegated { .. })
                 });
                 self.store.begin_next(&mut upcoming, responds, until)
             };
             let Some(applied) = applied else { break };
+
             if let Some((_, waiter)) = waiters.pop_front_if(|(at, _)| at == done) {
                 written.extend(requests.applied(waiter, applied, output));
             }
             *done += 1;
         }
+
         let begun_bytes = upcoming.begun_bytes();
         commands.advance(begun_bytes);
         self.backlog.left = until.saturating_sub(self.store.work());
         written
     }
 
-    /// Publishes the hashes of the store, if the simulator checks them.
+    /// Emits the hashes of the store for the simulator's checks. Does nothing unless tracing is on.
     pub(crate) fn trace_hash(&self, output: &mut Output<R>) {
         let Applier { applied, store, .. } = self;
         output.trace(|| Step::Hashed(applied.index, store.state_hash(), store.history_hash()));
     }
 
-    /// Opens a view of the store, which must be between two entries, and an encoder for its pages in the
-    /// store's format, or in `latest` if that is earlier.
+    /// Opens a view of the store, and an encoder for its pages. The store must be between two entries. The encoder uses the store's format, or `latest` if that is older.
     pub(crate) fn open_snapshot(
         &mut self,
         cluster: ClusterId,
@@ -309,7 +318,7 @@ impl<R> Applier<R> {
         self.applied.revision = self.store.revision();
         let start = self.store.history_start();
         let keys = self.store.len();
-        // The encoder leaves out the parts that an earlier format lacks.
+        // For an older format, the encoder omits the sections which that format does not have.
         let start = start.map(|start| HistoryStart { format: start.format.min(latest), ..start });
         let meta =
             if reader == Reader::Backup { &self.applied.for_backup() } else { &self.applied };
@@ -324,7 +333,7 @@ impl<R> Applier<R> {
         requests.fail(waiters.map(|(_, waiter)| waiter).collect(), Failure::OutcomeUnknown, output);
     }
 
-    /// Loads the next part of that snapshot. Its header empties the store.
+    /// Loads the next part of a snapshot into the store. The header, which comes first, clears the store.
     pub(crate) fn load(&mut self, part: SnapshotPart, config: &Config, output: &mut Output<R>) {
         match part {
             SnapshotPart::Header { meta, compacted, keys, .. } => {
@@ -345,12 +354,12 @@ impl<R> Applier<R> {
         }
     }
 
-    /// Notes that the store has all parts of the snapshot.
+    /// Completes the load, once the store has all parts of the snapshot.
     pub(crate) fn loaded(&mut self) {
         self.store.loaded();
     }
 
-    /// Notes that a snapshot from the leader is durable and loaded.
+    /// Advances the applied index to a snapshot from the leader, which is now durable and loaded.
     pub(crate) fn snapshot_installed(&mut self, meta: &SnapshotMeta, output: &mut Output<R>) {
         assert!(meta.index >= self.applied.index, "a snapshot never takes the store back");
         self.applied = meta.clone();

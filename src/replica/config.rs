@@ -10,35 +10,35 @@ use crate::types::{ClusterId, Configuration, Format, Profile, Seat};
 use crate::{gossip, raft};
 pub use member::{HistoryPolicy, InitialState, MemberSettings};
 
-/// The rule by which a server may found a cluster, if none of its seeds has one.
+/// The rule by which a server may bootstrap a cluster, if none of its seeds belongs to one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bootstrap {
-    /// The server never founds one.
+    /// The server never bootstraps a cluster.
     Never,
-    /// The server founds one alone, once all seeds have answered or after some seconds.
+    /// The server bootstraps a cluster alone, once all its seeds have responded.
     Alone,
-    /// This many servers found one together, itself included. A restored server needs a majority of them.
+    /// This many servers, including this one, bootstrap a cluster together. A restored server needs only a majority of them.
     Together(usize),
-    /// A majority of this many servers, which are itself and its seeds, founds one.
+    /// This server and its seeds are this many servers, and a majority of them bootstraps a cluster.
     Majority(usize),
 }
 
-/// The most members of a cluster, with learners and reservations.
+/// The most members of a cluster, including learners and members that were added but have not started.
 pub const MAX_MEMBERS: usize = 32;
 
-/// The largest window of writes in flight. It carries 4 MB/s over the slowest disks and links. A fast path gets half of it.
+/// The largest window of writes in flight. It sustains 4 MB/s over the slowest supported disks and links. A low-latency path is limited to half of it.
 pub const MAX_WINDOW_BYTES: usize = 8 << 20;
 
 /// The rules for adding, removing and moving members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MembershipPolicy {
-    /// A member that is dead, and silent towards the leader, for this long is removed. With 0, it also keeps its vote.
+    /// The leader removes a member that gossip reports as dead and that has not contacted the leader for this long. With 0, a dead member is never removed, and keeps its vote.
     pub dead_server_timeout_ms: u64,
     /// Without force, a voter is removed only if at least this many remain.
     pub min_voters: usize,
-    /// A member's directory at an unlisted address may be a copy, so it takes no step towards the members.
+    /// If set, a member that starts at an address which is not in its log does not contact the other members on its own, because its data directory may be a copy.
     pub confirm_moves: bool,
-    /// An empty server joins only a cluster that expects it, or whose voters it lists.
+    /// If set, an empty server joins only a cluster that expects it, or whose voters are among its seeds.
     pub confirm_joins: bool,
     /// The leader admits servers that it does not expect, even while access control is on.
     pub open_joins: bool,
@@ -57,43 +57,42 @@ impl Default for MembershipPolicy {
 }
 
 impl MembershipPolicy {
-    /// Returns whether a member gossips an address that needs a confirmation, and is not in the log yet.
+    /// Returns whether a member gossips a new address that is not in the log yet, and that `confirm_moves` requires to be confirmed.
     pub(crate) fn is_moving(&self, member: &gossip::Member, logged: &Configuration) -> bool {
         self.confirm_moves && logged.has_elsewhere(member.id, &member.peer_addr)
     }
 }
 
-/// The relation of a server's advertised address to its machine.
+/// Says whether a server's advertised address belongs to the machine on which it runs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Presence {
     /// The address belongs to the machine.
     #[default]
     Local,
-    /// Its host does not resolve, or only to Debian's placeholder, which a clone of the machine has too.
+    /// The host name does not resolve, or resolves only to Debian's placeholder address, which a clone of the machine has too.
     Unknown,
-    /// The operator has given an address of another machine. It is translated, or outdated.
+    /// The operator has configured an address of another machine. Either the server is behind NAT, or the setting is outdated.
     Foreign,
-    /// Only the data directory has the address, which is another machine's. The directory may be a copy.
+    /// The address belongs to another machine, and comes only from the data directory, not from the settings. The directory may be a copy.
     Displaced,
 }
 
-/// The answer of a start to whether its data directory may be a copy. `startup/standing.rs` has the rules.
+/// Says whether the data directory may be a copy of a running member's, as decided at startup. `startup/standing.rs` has the rules.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Standing {
     /// Nothing suggests a copy.
     #[default]
     InPlace,
-    /// The server has its logged address and no seeds, and that address is not known to be its machine's. It is behind
-    /// NAT, or is a copy with the settings of its original.
+    /// The server has the address in its log and no seeds, but that address is not known to belong to its machine. Either it is behind NAT, or it is a copy that has the settings of the original.
     Unproven,
-    /// The server has another address or machine than its log says. It was moved or copied.
+    /// The server has another address or machine than its log records. It was moved or copied.
     Moved,
-    /// The same without `confirm-moves`, so it counts as moved.
+    /// Like `Moved`, but `confirm-moves` is off, so the directory is assumed to be moved and not copied.
     Accepted,
 }
 
 impl Standing {
-    /// Returns whether the server must keep away from the members of its log.
+    /// Returns whether the data directory may be a copy. If so, the server must not dial the members in its log.
     pub(crate) fn may_be_copy(self) -> bool {
         matches!(self, Standing::Unproven | Standing::Moved)
     }
@@ -104,65 +103,65 @@ impl Standing {
 pub struct Config {
     /// The operator's settings.
     pub settings: MemberSettings,
-    /// The findings of the start.
+    /// The facts about the data directory and the machine that were determined at startup.
     pub start: StartFacts,
-    /// The values that no setting changes.
+    /// Internal limits that the operator cannot change.
     pub tuning: Tuning,
     /// The settings of Raft.
     pub raft: raft::Config,
     /// The settings of gossip: the replica's id, and the cluster that it has already entered.
     pub gossip: gossip::Config,
-    /// The other listed servers, as reservations without an id.
+    /// The other servers in the configured member list, as member entries without an id.
     pub listed: Vec<Seat>,
     /// The URLs that this server advertises to peers.
     pub peer_urls: Vec<String>,
-    /// The URLs that it advertises to clients.
+    /// The URLs that this server advertises to clients.
     pub client_urls: Vec<String>,
     /// The id of the cluster that this replica would create.
     pub fresh_cluster: ClusterId,
-    /// The memory of the process at which new values are refused.
+    /// The memory limit of the process, at which puts are rejected.
     pub max_memory_bytes: usize,
-    /// Determines where keys lie in memory. If it is secret, clients cannot cause collisions.
+    /// The seed of the store's hash table. While it is secret, clients cannot cause hash collisions.
     pub hash_seed: u64,
-    /// The store collects its [changes](crate::store::Changes), for copies of parts of it.
+    /// If set, the store collects its [changes](crate::store::Changes), from which the worker shards update their copies of the keys.
     pub publishes_changes: bool,
 }
 
-/// The findings of a start about its data directory and its machine.
+/// The facts about a server's data directory and machine that are determined at startup.
 #[derive(Clone, Debug, Default)]
 pub struct StartFacts {
-    /// The relation of the server's address to its machine.
+    /// Says whether the advertised address belongs to this machine.
     pub presence: Presence,
-    /// The verdict on whether its data directory may be a copy.
+    /// Says whether the data directory may be a copy.
     pub standing: Standing,
-    /// The reason why a server with this data directory founds no empty cluster, whatever its settings say.
+    /// The reason why this data directory must not bootstrap an empty cluster, regardless of the settings.
     pub bootstrap_ban: Option<Waiting>,
-    /// The cluster that has removed the earlier server of this process for its silence.
+    /// Set if this process has restarted to rejoin a cluster that removed it for being unreachable.
     pub rejoins: Option<Rejoin>,
-    /// The data directory holds the damaged files of an earlier server, until [`Healed`](super::Action::Healed).
+    /// Set if the data directory holds the quarantined corrupt files of an earlier server. They stay until [`Healed`](super::Action::Healed).
     pub is_healing: bool,
-    /// The data is a restored copy, which belongs to no cluster yet.
+    /// Set if the data was restored from a backup, and belongs to no cluster yet.
     pub restored: Option<Restored>,
-    /// An earlier process has enforced `quota-bytes`, so it applies whatever the size of the store.
+    /// Set if an earlier process has enforced `quota-bytes`. The quota then applies even if the store is above it.
     pub was_quota_enforced: bool,
 }
 
-/// The constants of a replica. The simulator changes them, so that a short run reaches the limits and mixes releases.
+/// The internal limits of a replica. They are constant in production. The simulator changes them, so that a short run reaches the limits and mixes releases.
 #[derive(Clone, Copy, Debug)]
 pub struct Tuning {
     /// The rules for taking snapshots.
     pub snapshots: SnapshotPolicy,
-    /// The most bytes of one queue of the service that may wait for their commit.
+    /// The most bytes of uncommitted writes that one write queue of the service may have in the replica.
     pub max_share_bytes: usize,
     /// The [work](crate::store::Store::work) after which apply pauses until the next millisecond. At least 1.
     pub apply_work: u64,
-    /// The least number of versions that the store frees at once.
+    /// The least number of compacted versions that the store frees in one trim step.
     pub trim_steps: usize,
-    /// The most ranges in the summary of the compacted deletes.
+    /// The most key ranges in the store's summary of compacted deletes.
     pub summary_ranges: usize,
-    /// The generation of this server's release.
+    /// The sequence number of this server's release, by which peers detect a release that is too old.
     pub generation: u32,
-    /// The latest format that this server knows.
+    /// The latest data format that this server supports.
     pub latest_format: Format,
     /// Publishes internal steps as [`Trace`](super::Action::Trace), for the simulator's invariants.
     pub traces: bool,
@@ -173,7 +172,7 @@ impl Default for Tuning {
         Tuning {
             snapshots: SnapshotPolicy::default(),
             max_share_bytes: MAX_WINDOW_BYTES,
-            // That takes a few milliseconds, and a trim a fraction of one.
+            // This much apply work takes a few milliseconds, and a trim step a fraction of a millisecond.
             apply_work: 4 << 10,
             trim_steps: 128,
             summary_ranges: SUMMARY_RANGES,
@@ -185,19 +184,19 @@ impl Default for Tuning {
 }
 
 impl Config {
-    /// Returns the cluster that the server has entered before this start. That of a restored copy is none.
+    /// Returns the cluster that the server had entered before this start. Returns `None` for restored data, which belongs to no cluster yet.
     pub(crate) fn cluster(&self) -> Option<ClusterId> {
         self.gossip.identity.cluster.filter(|_| self.start.restored.is_none())
     }
 
-    /// Returns the settings of gossip. It hides a server that must found no empty cluster.
+    /// Returns the gossip configuration. A server that must not bootstrap an empty cluster is hidden from servers without a cluster, so that they cannot count it as an initial member.
     pub(crate) fn to_gossip(&self) -> gossip::Config {
         let identity = gossip::Identity { cluster: self.cluster(), ..self.gossip.identity.clone() };
         let is_hidden = self.start.bootstrap_ban.is_some() || self.start.restored.is_some();
         gossip::Config { identity, is_hidden, ..self.gossip.clone() }
     }
 
-    /// Returns the rule by which this server founds a cluster.
+    /// Returns the rule by which this server may bootstrap a cluster.
     pub(crate) fn bootstrap(&self) -> Bootstrap {
         match self.settings.bootstrap_expect {
             _ if self.start.restored.is_some() && self.settings.restore_expect > 0 => {
@@ -210,13 +209,13 @@ impl Config {
         }
     }
 
-    /// Returns whether `force-new-cluster` is set, and has had its verdict.
+    /// Returns whether `force-new-cluster` is set but ignored, because it has already been applied or rejected.
     pub(crate) fn is_force_spent(&self) -> bool {
         self.settings.force_new_cluster
             && !self.start.restored.as_ref().is_some_and(|copy| copy.is_forced)
     }
 
-    /// Returns the profile with which this server starts.
+    /// Returns the peer info that this server sends to its peers after its start.
     pub(crate) fn first_profile(&self) -> Profile {
         Profile {
             peer_urls: self.peer_urls.clone(),
@@ -231,12 +230,12 @@ impl Config {
         }
     }
 
-    /// Returns the size of the present keys and values above which new values are refused.
+    /// Returns the total size of the current keys and values above which puts are rejected, or `None` without a quota.
     pub(crate) fn quota_bytes(&self) -> Option<usize> {
         Some(self.settings.quota_bytes).filter(|bytes| *bytes > 0)
     }
 
-    /// Returns the history to keep. The setting `history-bytes` replaces its time.
+    /// Returns the history retention policy. If `history-bytes` is set, history is kept by size only, not by age.
     pub(crate) fn history(&self) -> HistoryPolicy {
         let MemberSettings { history_bytes, retention, .. } = self.settings;
         let (min_bytes, ms) =
@@ -245,12 +244,13 @@ impl Config {
         HistoryPolicy { ms, min_bytes, ..retention }
     }
 
-    /// Returns whether a periodic check that last began at `began_ms` is due.
+    /// Returns whether a periodic corruption check that last began at `began_ms` is due. An interval of 0 disables the checks.
     pub(super) fn is_check_due(&self, began_ms: u64, now_ms: u64) -> bool {
-        (1..=now_ms.saturating_sub(began_ms)).contains(&self.settings.corrupt_check_ms)
+        let interval_ms = self.settings.corrupt_check_ms;
+        interval_ms > 0 && now_ms.saturating_sub(began_ms) >= interval_ms
     }
 
-    /// Lowers the limits of the log and of replication to their shares of the memory.
+    /// Caps the size limits of the log and of replication at fixed fractions of the memory limit.
     #[must_use]
     pub fn scaled_to_memory(mut self) -> Config {
         let share = |parts: usize| (self.max_memory_bytes / parts).max(1);
@@ -264,58 +264,56 @@ impl Config {
     }
 }
 
-/// Lets a server that the timeout for dead members has removed join the same cluster again, as a new member.
+/// The information that a server needs to join its cluster again as a new member, after the dead-server timeout has removed it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rejoin {
-    /// The cluster that has removed it.
+    /// The cluster that has removed the server.
     pub cluster: ClusterId,
-    /// The addresses of living members. Its own seeds may be outdated, or none.
+    /// The addresses of live members. The server's configured seeds may be outdated or missing.
     pub seeds: Vec<String>,
-    /// The quarantines with its old files, to which the driver adds that of this removal. There are several if another
-    /// outage came before it had caught up. No file records them, so after a crash only the operator deletes them.
+    /// The quarantine directories that hold the server's old files. The driver adds the directory of this removal. There are several if the server was removed again before it had caught up. The list is not persisted, so after a crash the operator must delete them.
     pub quarantines: Vec<String>,
 }
 
-/// Describes a restored copy. The keys are a format on disk.
+/// Describes data that was restored from a backup and belongs to no cluster yet. It is stored on disk, so the serialized field names must not change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 pub struct Restored {
-    /// The server whose data it describes.
+    /// The node id of the server that has the restored data.
     pub node: u64,
     /// A hash of what was restored.
     pub origin: u64,
     /// The size of the backup.
     pub bytes: u64,
-    /// The number of members that the restore has named, or 0.
+    /// The number of members in the member list that was given to the restore, or 0 without a list.
     pub listed: usize,
-    /// The peer addresses of the others of these.
+    /// The peer addresses of the other members in that list.
     pub others: Vec<String>,
-    /// The member id of the frozen etcd whose data it is, or 0.
+    /// For a migration from etcd, the member id of the frozen etcd that the data comes from; otherwise 0.
     #[serde(default)]
     pub etcd_id: u64,
-    /// `force-new-cluster` is set, so it needs no majority.
+    /// Set if `force-new-cluster` is given, so that the server needs no majority to bootstrap.
     #[serde(skip)]
     pub is_forced: bool,
 }
 
 impl Restored {
-    /// Returns the time in which a slow server loads this backup. It does not answer meanwhile, so founders wait.
+    /// Returns the time that a slow server needs to load this backup. A server does not respond while it loads, so the initial members allow for this time when they wait for each other.
     pub(crate) fn load_ms(&self) -> u64 {
         const BYTES_PER_MS: u64 = 20 << 10;
         self.bytes / BYTES_PER_MS
     }
 }
 
-/// The amount of log between snapshots, and the amount retained before one.
+/// The amount of log between snapshots, and the amount that is retained from before a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotPolicy {
-    /// The log between two snapshots, if the last one was small.
+    /// The least amount of log between two snapshots. It applies while snapshots are small.
     pub min_log_bytes: u64,
-    /// The upper limit of a short log.
+    /// The most log between two snapshots if disk space is low or replay is slow. Otherwise the log may grow as large as the last snapshot.
     pub short_log_bytes: u64,
-    /// The log that stays in memory, and on disk before a snapshot. For a follower that needs more, up to the log of
-    /// two snapshots is retained.
+    /// The amount of recent log that stays in memory, and on disk from before a snapshot. For a lagging follower, up to two snapshot intervals of log are retained on disk.
     pub retained_bytes: u64,
-    /// The largest chunk of a snapshot that is sent to a follower. Writes of the log may queue behind its read.
+    /// The largest chunk of a snapshot that is sent to a follower. It is small because log writes may queue behind the read of a chunk.
     pub max_chunk_bytes: usize,
 }
 

@@ -1,4 +1,4 @@
-//! Lends a part of the replica what all parts use: the settings, Raft, the peers and the output.
+//! Bundles the state that all components of a replica use: the configuration, the leadership, Raft, the peers and the output queue.
 
 use super::config::Config;
 use super::output::Output;
@@ -9,14 +9,14 @@ use crate::types::{NodeId, Term};
 /// A term, and its leader if that is known.
 pub(crate) type Epoch = (Term, Option<NodeId>);
 
-/// The term and the leader that the replica last saw. Raft may be ahead until the next `advance`.
+/// The term and the leader that the replica last observed. Raft itself may be ahead of this until the next `advance`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Leadership {
     /// This server.
     pub(crate) local: NodeId,
     pub(crate) term: Term,
     pub(crate) leader: Option<NodeId>,
-    /// The time of the last change of either.
+    /// The time at which the term or the leader last changed.
     pub(crate) since_ms: u64,
 }
 
@@ -40,7 +40,7 @@ impl Leadership {
     }
 }
 
-/// The fields of the replica that belong to no part. A function that needs few of them takes those instead.
+/// Borrows the fields of the replica that all its components share. A function that needs only a few of them takes those as parameters instead.
 #[derive(Debug)]
 pub(crate) struct Context<'a, R> {
     pub(crate) config: &'a Config,

@@ -1,7 +1,7 @@
-//! Makes the log and the snapshots durable, and reads them again.
+//! Makes the log and the snapshots durable, and reads them back.
 //!
 //! ```text
-//!   Ready ──> log writer ──> storage ──> queues ──> Action::Write ──> DiskDone ──> raft, messages
+//!   Ready ──> log writer ──> storage ──> queues ──> ReplicaAction::Write ──> DiskDone ──> raft, messages
 //!   store ──> snapshot writer ──┘
 //! ```
 
@@ -37,7 +37,7 @@ use snapshot_schedule::SnapshotSchedule;
 use snapshot_writer::SnapshotWriter;
 use unsynced::Unsynced;
 
-/// The files of a replica, and the reads and writes in flight.
+/// The state of a replica's files, and of the reads and writes in flight.
 #[derive(Debug)]
 pub(crate) struct Persistence {
     storage: Storage,
@@ -52,7 +52,7 @@ pub(crate) struct Persistence {
     reader: Option<SnapshotReader>,
     arrival: Arrival,
     scrubbing: Scrubbing,
-    /// The driver's last measurement.
+    /// The driver's last measurement of the disk.
     disk_use: DiskUse,
 }
 
@@ -114,7 +114,7 @@ impl Persistence {
         self.time_flush(pace);
     }
 
-    /// Begins the writes of [`LogStep::PrepareSpare`].
+    /// Begins the writes of [`LogStep::PrepareSpare`], which create a spare log segment.
     pub(crate) fn prepare_spare<R>(&mut self, ops: Vec<DiskOp>, output: &mut Output<R>) {
         self.queues.write(DiskQueue::Spare, ops, output);
     }
@@ -125,13 +125,14 @@ impl Persistence {
         }
     }
 
-    /// Notes that the write in flight of `queue` is done, and begins the next. Returns true if it was the last.
+    /// Handles the completion of the write in flight of `queue`, and begins the next write. Returns true if the queue is now idle.
     pub(crate) fn write_done<R>(
         &mut self,
         queue: DiskQueue,
         pace: &mut Pace,
         output: &mut Output<R>,
     ) -> bool {
+        debug_assert!(self.queues.is_busy(queue), "a completed write was in flight");
         self.queues.write_next(queue, output);
         if queue == DiskQueue::Log {
             self.time_flush(pace);
@@ -139,6 +140,7 @@ impl Persistence {
         if self.queues.is_busy(queue) {
             return false;
         }
+
         match queue {
             DiskQueue::Log => self.storage.log_written(),
             DiskQueue::Spare => self.storage.spare_ready(),
@@ -148,10 +150,10 @@ impl Persistence {
         true
     }
 
-    /// Takes back a write that found the disk full. Nothing depends on it yet.
+    /// Handles a write that failed because the disk is full. A snapshot that it belongs to is dropped; any other write is retried later. Nothing depends on the write yet.
     ///
     /// # Panics
-    /// When the write [cannot wait](DiskOp::can_wait_for_room).
+    /// When the write [cannot wait for free space](DiskOp::can_wait_for_room).
     pub(crate) fn write_refused<R>(
         &mut self,
         queue: DiskQueue,
@@ -161,6 +163,7 @@ impl Persistence {
         now_ms: u64,
     ) {
         assert!(op.can_wait_for_room(), "the log relies on {op:?}");
+
         match (queue, &op) {
             (DiskQueue::Snapshot, DiskOp::Write(_)) => {
                 self.queues.drop_all(queue);
@@ -173,16 +176,17 @@ impl Persistence {
             (DiskQueue::Spare, _) => self.storage.spare_refused(),
             (DiskQueue::Log | DiskQueue::Snapshot | DiskQueue::Mark, _) => {}
         }
+
         self.queues.retry_later(queue, op, now_ms);
     }
 
-    /// Requests the reads and writes again that have waited for memory or for room on the disk.
+    /// Resumes a snapshot load that has waited for memory, and retries the writes that have waited for disk space.
     pub(crate) fn resume<R>(&mut self, output: &mut Output<R>, now_ms: u64) {
         self.continue_loading(output);
         self.queues.retry(output, now_ms);
     }
 
-    /// Counts applied commands, the store's work and the `entry` that they complete towards the next snapshot.
+    /// Counts applied commands and their store work towards the next snapshot. `entry` is the entry that they complete, if any.
     pub(crate) fn applied(&mut self, commands: u32, work: u64, entry: Option<&Entry>) {
         self.schedule.worked(commands, work);
         if let Some(entry) = entry {
@@ -195,7 +199,7 @@ impl Persistence {
         self.schedule.is_wanted = true;
     }
 
-    /// Notes that a snapshot from the leader has replaced the log and the store.
+    /// Records that a snapshot from the leader has replaced the log and the store.
     pub(crate) fn snapshot_installed(&mut self) {
         self.schedule.installed();
     }

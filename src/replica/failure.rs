@@ -1,4 +1,4 @@
-//! Defines the reasons why a replica fails a request, or is not ready for any.
+//! Defines the reasons why a request fails, and the reasons why a replica is not ready to serve.
 
 use strum::{IntoStaticStr, VariantArray};
 use thiserror::Error;
@@ -10,11 +10,11 @@ pub const LOST_MAJORITY_REMEDY: &str = "start the missing members, or repair the
     are lost for good, run `mokv recover` on a survivor's machine, or recover with --force-new-cluster \
     (docs/lost-majority.md)";
 
-/// The advice for a server whose `force-new-cluster` has acted, or was refused.
+/// The advice for a server that still has `force-new-cluster` set after it was applied or rejected.
 pub const SPENT_FORCE_REMEDY: &str = "force-new-cluster is spent, and is ignored; to use it again, \
     first start this server once without it, or delete its file `forced`";
 
-/// The advice for a member whose cluster was replaced.
+/// The advice for a fenced member, whose cluster was replaced by a forced recovery.
 pub(crate) const SUPERSEDED_REMEDY: &str = "To join the new cluster, run `mokv recover --rejoin` here \
     with this member's --config-file or --data-dir, or move its data \
     directory aside and start it with an empty one, and with a member of that cluster among its seeds; \
@@ -22,13 +22,13 @@ pub(crate) const SUPERSEDED_REMEDY: &str = "To join the new cluster, run `mokv r
     first. If that cluster is a mistake, stop all its members, run `mokv resume --data-dir DIR` here, \
     and start this member again";
 
-/// The reason why a request failed. The metrics have its name in snake case. Peers send its number.
+/// The reason why a request failed. Metrics use the variant's name in snake case, and peer messages use its number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, IntoStaticStr, VariantArray, strum::FromRepr)]
 #[strum(serialize_all = "snake_case")]
 pub enum Failure {
-    /// No leader answered in time. The request had no effect.
+    /// No leader responded in time. The request had no effect.
     NoLeader = 1,
-    /// The write was proposed or forwarded, and its outcome was not learned.
+    /// The write was proposed or forwarded, and it is unknown whether it was committed.
     OutcomeUnknown = 2,
     /// The leader's disk, or the disks of a majority, are full. The write had no effect.
     DiskFull = 3,
@@ -38,13 +38,13 @@ pub enum Failure {
     NotJoined = 5,
     /// This server is shutting down. The request had no effect.
     ShuttingDown = 6,
-    /// The store needs as much memory as it may have. The write had no effect.
+    /// The store has reached its memory limit or its quota. The write had no effect.
     MemoryFull = 8,
-    /// The log has gone on without the write, which had no effect. Peers never send this.
+    /// The committed log shows that the write can never be committed, so it had no effect. Peers never send this.
     Superseded = 9,
 }
 
-/// The reason why a server is not ready. Peers send its number, and clients get its name.
+/// The reason why a server is not ready. Peer messages use the variant's number, and clients get its name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error, IntoStaticStr, strum::FromRepr)]
 #[strum(serialize_all = "SCREAMING_SNAKE_CASE")]
 #[allow(missing_docs, reason = "the messages describe the variants")]
@@ -78,7 +78,7 @@ pub enum Unready {
 }
 
 impl Unready {
-    /// Returns the failure of the requests that are sent away for this reason.
+    /// Returns the failure for requests that are rejected because the server is not ready for this reason.
     pub(crate) fn failure(self) -> Failure {
         match self {
             Unready::NotAdmitted => Failure::NotJoined,

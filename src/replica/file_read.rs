@@ -16,17 +16,18 @@ pub struct FileRead {
     pub(super) purpose: Purpose,
 }
 
+/// The reason for a read, which decides where its result goes.
 #[derive(Debug)]
 pub(super) enum Purpose {
-    /// A follower needs the chunk.
+    /// A follower needs this chunk of a snapshot.
     Chunk(SnapshotRead),
-    /// A whole snapshot is loaded.
+    /// A snapshot is being loaded into the store.
     Whole,
     /// The file is verified in the background.
     Scrub,
     /// Raft needs entries.
     Log(LogRead, Extent),
-    /// A starting server looks ahead in its log.
+    /// A starting server scans the rest of its log for reads of old revisions.
     Survey(Extent),
 }
 
@@ -49,8 +50,7 @@ impl FileRead {
         self.offset == 0 && matches!(self.purpose, Purpose::Chunk(_))
     }
 
-    /// Returns whether this read is one of those that go through a complete file from its start,
-    /// without a gap. Only one file at a time is read that way.
+    /// Returns whether this read is part of a sequential pass over a whole file, from its start and without gaps. Only one file at a time is read that way.
     #[must_use]
     pub fn is_sequential(&self) -> bool {
         matches!(self.purpose, Purpose::Whole)

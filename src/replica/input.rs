@@ -18,24 +18,23 @@ use crate::types::{CertificateWarnings, ClusterId, ForeignDial, Format, NodeId, 
 pub enum Input {
     /// A message has come from a peer.
     Message(NodeId, Bytes),
-    /// A further part of a message has come from a peer, this many ms after the first.
+    /// Another part of an incomplete message has arrived from a peer, this many ms after the first part.
     Receiving(NodeId, u64),
     /// No process listens at the address of a peer.
     DialRefused(NodeId),
-    /// A dial of a peer has failed for another reason.
+    /// A dial of a peer has failed for another reason than a refused connection.
     DialFailed(NodeId),
-    /// The server at the address of a peer is in a cluster that was forced from that peer.
+    /// The server at the address of a peer belongs to a new cluster, which a forced recovery has created from that peer's data. This server may have to fence itself.
     Superseded(NodeId, Successor),
-    /// A member of another cluster has dialed this server. [`predecessor_for`](super::Replica::predecessor_for) has the answer.
+    /// A member of another cluster has dialed this server. [`predecessor_for`](super::Replica::predecessor_for) returns the response to send.
     ForeignDial(ForeignDial),
     /// The link to a peer is up, so messages can be sent.
     LinkUp(NodeId),
     /// The link to a peer is down. Messages that were sent recently may be lost.
     LinkDown(NodeId),
-    /// A peer, which knows formats up to this one, has made a link to this server. Messages on its
-    /// earlier link may be lost.
+    /// A peer has connected to this server, and supports data formats up to the given one. Messages on its previous connection may be lost.
     PeerLinked(NodeId, Format),
-    /// A member of this cluster has dialed this server, so its configuration has this server's id.
+    /// A member of the given cluster has dialed this server, which shows that the cluster's configuration contains this server's id.
     NamedBy(ClusterId),
     /// A gossip packet has come from an address.
     Packet(String, Bytes),
@@ -47,7 +46,7 @@ pub enum Input {
     Addresses(BTreeMap<String, Vec<SocketAddr>>),
     /// The write in flight of a queue is durable.
     DiskDone(DiskQueue),
-    /// The disk had no room for the write in flight of a queue.
+    /// The write in flight of a queue has failed because the disk is full.
     DiskFull(DiskQueue, DiskOp),
     /// The result of [`Action::Read`](super::Action::Read).
     FileRead(Box<FileRead>, io::Result<Bytes>),
@@ -55,12 +54,12 @@ pub enum Input {
     ResidentMemory(usize),
     /// The sizes of this server's files and of their disk.
     DiskUse(DiskUse),
-    /// The calls that this server has answered.
+    /// Statistics of the calls that this server has completed.
     Traffic(Traffic),
     /// The Unix time, in ms.
     WallClock(u64),
-    /// The present faults of this server's certificates.
+    /// The current warnings about this server's TLS certificates.
     Certificates(CertificateWarnings),
-    /// The process stops. The replica takes no more requests.
+    /// The process is shutting down. The replica accepts no more requests.
     Stop,
 }

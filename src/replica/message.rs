@@ -1,46 +1,47 @@
 //! The messages between servers on a peer link: those of Raft, and those of the replica itself.
 //!
 //! ```text
-//!  +-----+------------------------------------------------------------+
-//!  | tag | fields                                                     |
-//!  +-----+------------------------------------------------------------+
-//!   0      a Raft message, in its own encoding
-//!   1      id u64, commands ...               Forward
-//!   2      id u64, failure u8, 0 u64          ForwardReply
-//!   3      is_forced u8                       Leave
-//!   4                                         Removed
-//!   5                                         Stay
-//!   6      room u8                            LogRoom
-//!   7      id u64, index u64, term u64,       Placed
-//!          position u32
-//!   8      term u64, id u64, is_forced u8     Remove
-//!   9      term u64, to u64                   Transfer; to 0: any voter
-//!   10     memory u8, disk u8                 Alarms; memory is 2 for a quota
-//!   11     id u64, command ...                Delegate
-//!   12     id u64, revision u64, result u8,   Outcome; result 0: a transaction's response follows
-//!          response ...
-//!   13                                        AskProgress
-//!   14     (id u64, index u64, ms u64) ...    Progress
-//!   15     is_patient u8                      Patient
-//!   16                                        AskReport
-//!   17     role u8, memory u8, disk u8,       Report; the numbers: applied, memory, its limit, ms,
-//!          buckets u8, u64 ..., version ...   then us, reads and writes of each bucket
-//!   18     a `Receipt`                        Received
-//!   19     a `Proposal`                       Propose
-//!   20     a `Profile`                        Profile
-//!   21     a `MemberChange`                   Change
-//!   22                                        Expelled
-//!   24     a `google.protobuf.UInt64Value`    AskHash
-//!   25     a `StoreHash`                      Hash
-//!   26     a `HashVerdict`                    Verdict
-//!   27     a `Condition`                      Condition
-//!   28     a `google.protobuf.UInt64Value`    Poll
-//!   29     a `google.protobuf.UInt64Value`    PollReply
-//!   30     a `google.protobuf.UInt64Value`    Finish
-//!   31                                        AskUsage
-//!   32     a `mokv.v1.TopResponse`            Usage
-//!   33                                        TimedOut
-//!   34     a `google.protobuf.Empty`          Replaced
+//!  +-----+--------+
+//!  | tag | fields |
+//!  +-----+--------+
+//!
+//!  tag  message          fields
+//!   0   Raft             a Raft message, in its own encoding
+//!   1   Forward          id u64, commands ...
+//!   2   ForwardReply     id u64, failure u8, 0 u64
+//!   3   Leave            is_forced u8
+//!   4   Removed
+//!   5   CancelLeave
+//!   6   LogSpace         level u8
+//!   7   Placed           id u64, index u64, term u64, position u32
+//!   8   Remove           term u64, id u64, is_forced u8
+//!   9   Transfer         term u64, to u64 (0: any voter)
+//!  10   Alarms           memory u8 (2: a quota), disk u8
+//!  11   Delegate         id u64, command ...
+//!  12   DelegateResult   id u64, revision u64, result u8 (0: a transaction's response follows)
+//!  13   ProgressRequest
+//!  14   Progress         (id u64, index u64, ms u64) ...
+//!  15   LazyCommit       is_allowed u8
+//!  16   ReportRequest
+//!  17   Report           role u8, memory u8, disk u8, buckets u8,
+//!                        applied u64, memory u64, memory limit u64, ms u64,
+//!                        (us u64, reads u64, writes u64) for each bucket, version ...
+//!  18   Received         a `Receipt`
+//!  19   Propose          a `Proposal`
+//!  20   PeerInfo         a `Profile`
+//!  21   Change           a `MemberChange`
+//!  22   RemovedByApi
+//!  24   HashRequest      a `google.protobuf.UInt64Value`
+//!  25   Hash             a `StoreHash`
+//!  26   HashOutcome      a `HashVerdict`
+//!  27   Condition        a `Condition`
+//!  28   Poll             a `google.protobuf.UInt64Value`
+//!  29   PollReply        a `google.protobuf.UInt64Value`
+//!  30   Finalize         a `google.protobuf.UInt64Value`
+//!  31   UsageRequest
+//!  32   Usage            a `mokv.v1.TopResponse`
+//!  33   RemovedAsDead
+//!  34   Replaced         a `google.protobuf.Empty`
 //! ```
 
 use bytes::{Buf, BufMut, Bytes, BytesMut, TryGetError};
@@ -58,21 +59,21 @@ use crate::types::{
     MemberChange, NodeId, Profile, Revision, StoreHash, Term, decode_response, encode_response,
 };
 
-/// The place of a batch in the log.
+/// The position of a batch of commands in the log. One entry may contain several batches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Place {
-    /// The entry.
+    /// The index of the entry that contains the batch.
     pub index: Index,
-    /// The number of the first command among those of the entry.
+    /// The position of the batch's first command among the commands of the entry.
     pub position: u32,
     /// The term of the entry.
     pub term: Term,
 }
 
-/// A batch of writes that the leader names in the log.
+/// A batch of writes that a follower forwards. The leader logs the batch's id with it, so that the follower can recognize the batch in the log.
 #[derive(Clone, PartialEq, Message)]
 pub struct Proposal {
-    /// The only term in which it may be proposed.
+    /// The only term in which the leader may append the batch.
     #[prost(uint64, tag = "1")]
     pub term: u64,
     /// See [`BatchId`](crate::types::BatchId).
@@ -86,30 +87,30 @@ pub struct Proposal {
     pub commands: Bytes,
 }
 
-/// The leader's answer to a [`Proposal`] that it has queued.
+/// The leader's acknowledgement that it has queued a [`Proposal`].
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct Receipt {
     /// The number of the proposal.
     #[prost(uint64, tag = "1")]
     pub number: u64,
-    /// The bytes of the follower's writes that the leader should hold at once.
+    /// The most bytes of writes that the follower should have outstanding at the leader.
     #[prost(uint32, optional, tag = "2")]
     pub share_bytes: Option<u32>,
 }
 
-/// The state of a member beyond its [`Report`], whose encoding cannot grow.
+/// Additional status of a member, sent along with its [`Report`]. It is a separate protobuf message because the encoding of the report cannot be extended.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct Condition {
     /// The duration of a durable write if the disk is [slow](super::Slowness), or 0.
     #[prost(uint64, tag = "1")]
     pub slow_disk_ms: u64,
-    /// The same for a link.
+    /// The duration of a round trip or a message if a link is slow, or 0.
     #[prost(uint64, tag = "2")]
     pub slow_link_ms: u64,
-    /// The member at the other end of that link.
+    /// The node id of the member at the other end of the slow link.
     #[prost(fixed64, optional, tag = "3")]
     pub slow_peer: Option<u64>,
-    /// The member has the alarm `CORRUPT`.
+    /// Set if the member has raised the alarm `CORRUPT`.
     #[prost(bool, tag = "4")]
     pub is_corrupt: bool,
     /// See [`DiskUse`](super::DiskUse).
@@ -127,10 +128,10 @@ pub struct Condition {
     /// The member's Unix time when it sent this.
     #[prost(uint64, optional, tag = "9")]
     pub unix_ms: Option<u64>,
-    /// The least time by which the member has found the receiver's clock ahead of its own.
+    /// A lower bound on how far the receiver's clock is ahead of the sender's, as measured by the sender.
     #[prost(uint64, tag = "10")]
     pub receiver_ahead_ms: u64,
-    /// The faults of the member's certificates.
+    /// The warnings about the member's TLS certificates.
     #[prost(message, optional, tag = "15")]
     pub certificate_warnings: Option<CertificateWarnings>,
 }
@@ -147,20 +148,20 @@ pub enum PeerMessage {
         /// Commands, encoded as in the body of an entry.
         commands: Bytes,
     },
-    /// The same, but the follower learns the outcome from the log.
+    /// Like [`PeerMessage::Forward`], but the follower learns the outcome from the log, and needs no response.
     Propose(Proposal),
-    /// The leader has refused a batch, or has lost track of it.
+    /// The leader has rejected a forwarded batch, or no longer knows its outcome.
     ForwardReply {
         /// The number of the batch.
         id: u64,
         /// The cause.
         failure: Failure,
     },
-    /// The leader has proposed a batch. The follower answers its clients when it applies the entry.
+    /// The leader has appended a forwarded batch to its log. The follower responds to its clients when it applies the entry.
     Placed {
         /// The number of the batch.
         id: u64,
-        /// Its place in the log.
+        /// The position of the batch in the log.
         place: Place,
     },
     /// The leader has queued a proposal.
@@ -174,21 +175,21 @@ pub enum PeerMessage {
     Stay,
     /// The receiver was removed from the cluster, and cannot rejoin under its id.
     Removed,
-    /// The same after `MemberRemove`.
+    /// Like [`PeerMessage::Removed`], for a removal through etcd's `MemberRemove`.
     Expelled,
-    /// The same after the dead-server timeout. The receiver should join again as a new server.
+    /// Like [`PeerMessage::Removed`], for a removal by the dead-server timeout. The receiver should join again as a new server.
     TimedOut,
-    /// The same if a later server has had the receiver's name and address. The receiver should exit with a failure.
+    /// Like [`PeerMessage::Removed`], if a later server has had the receiver's name and address. The receiver should exit with a failure.
     Replaced,
-    /// The settings of the sender.
+    /// The settings and the current state of the sender.
     Profile(Profile),
-    /// A follower forwards a tool's request, or the leader refuses it.
+    /// A follower forwards a membership change from etcd's API, or the leader rejects one.
     Change(MemberChange),
-    /// The sender's disk is full, and its log has this much room left.
+    /// The sender's disk is full, and its log has this level of free space left.
     LogRoom(LogRoom),
     /// A follower forwards an operator's request to remove a dead member.
     Remove {
-        /// The term of the leader. A later one ignores the request.
+        /// The term of the leader. A leader of another term ignores the request.
         term: Term,
         /// The dead member.
         id: NodeId,
@@ -197,12 +198,12 @@ pub enum PeerMessage {
     },
     /// A follower forwards an operator's request to transfer leadership.
     Transfer {
-        /// The term of the leader. A later one ignores the request.
+        /// The term of the leader. A leader of another term ignores the request.
         term: Term,
         /// The next leader, or `None` for the best successor.
         to: Option<NodeId>,
     },
-    /// The leader refuses new values for these reasons.
+    /// The leader rejects puts for these reasons.
     Alarms(Alarms),
     /// A follower whose log is full asks the leader to commit a command and to send its result.
     Delegate {
@@ -220,35 +221,35 @@ pub enum PeerMessage {
     },
     /// A follower asks the leader for [`PeerMessage::Progress`].
     AskProgress,
-    /// The leader's knowledge of all members.
+    /// The replication progress of all members, as the leader sees it.
     Progress(Vec<MemberProgress>),
-    /// A follower says whether commit notices may wait for the next append.
+    /// A follower reports whether the leader may delay commit notifications until the next append.
     Patient(bool),
     /// A member asks another one for [`PeerMessage::Report`].
     AskReport,
     /// The state of the sender.
     Report(Box<Report>),
-    /// More of that state. It precedes the report.
+    /// Additional status of the sender, sent just before its [`PeerMessage::Report`].
     Condition(Box<Condition>),
     /// The leader asks for the hash of the store at this index.
     AskHash(u64),
-    /// The answer to that, or a report that the sender's store is damaged.
+    /// The response to [`PeerMessage::AskHash`], or an unrequested report that the sender's store is corrupt.
     Hash(StoreHash),
     /// The leader's result of a comparison of the hashes.
     Verdict(HashVerdict),
-    /// A member asks whether the receiver still runs, before it finishes an upgrade.
+    /// A member checks that the receiver's process still runs, before it finalizes an upgrade.
     Poll(u64),
-    /// The answer to the poll with this number.
+    /// The response to the poll with this number.
     PollReply(u64),
-    /// A follower forwards an operator's request to finish the upgrade, to the leader of this term.
+    /// A follower forwards an operator's request to finalize the upgrade, to the leader of this term.
     Finish(u64),
-    /// A member asks another one to count its clients' calls, and for [`PeerMessage::Usage`].
+    /// A member asks another one to count its clients' calls, and to send the result as [`PeerMessage::Usage`].
     AskUsage,
-    /// The sender's last count.
+    /// The sender's latest statistics of its clients' calls, as an encoded `mokv.v1.TopResponse`.
     Usage(Bytes),
 }
 
-/// The reason why bytes are not a message.
+/// An error in decoding a peer message.
 #[derive(Debug, Error)]
 pub enum PeerMessageError {
     /// The message is incomplete.
@@ -257,7 +258,7 @@ pub enum PeerMessageError {
     /// There are more bytes than the message may have.
     #[error("a peer's message has {0} bytes too many")]
     Long(usize),
-    /// This version does not know the tag or code.
+    /// This release does not support the tag or code.
     #[error("a peer's message has the unknown tag {0}")]
     Tag(u8),
     /// The response to a transaction does not decode.
@@ -266,7 +267,7 @@ pub enum PeerMessageError {
     /// A message in the encoding of protobuf does not decode.
     #[error("a peer's message is malformed: {0}")]
     Protobuf(#[from] prost::DecodeError),
-    /// A profile has invalid URLs, or too many.
+    /// The peer info has invalid URLs, or too many.
     #[error("a peer's URLs are invalid")]
     Urls,
     /// The Raft message does not decode.
@@ -309,7 +310,7 @@ const USAGE: u8 = 32;
 const TIMED_OUT: u8 = 33;
 const REPLACED: u8 = 34;
 
-/// The other results of a checked command without puts, with their codes.
+/// The wire codes of the results that a delegated command can have, other than a transaction's response. Such a command has no puts, and has passed validation.
 const RESULTS: [(u8, Result<Effect, StoreError>); 10] = [
     (1, Ok(Effect::Changed)),
     (2, Ok(Effect::Unchanged)),
@@ -333,8 +334,7 @@ impl PeerMessage {
         matches!(self, PeerMessage::Raft(message) if message.is_urgent())
     }
 
-    /// Appends the message to `out` without the entries of an append, and returns those. Their records
-    /// must follow.
+    /// Appends the message to `out` without the entries of a Raft append, and returns those entries. The caller must send their encoded bytes directly afterwards.
     pub fn encode_head(&self, out: &mut BytesMut) -> &[Entry] {
         let PeerMessage::Raft(message) = self else {
             self.encode(out);
@@ -418,8 +418,7 @@ impl PeerMessage {
     /// Decodes one message that fills `bytes`.
     ///
     /// # Errors
-    /// When the bytes are no message of this version. The frames of a link have checksums, so the
-    /// sender has another version or is faulty.
+    /// When the bytes are not a valid message of this release. The frames of a link have checksums, so the sender then runs another release or is faulty.
     pub fn decode(mut bytes: Bytes) -> Result<PeerMessage, PeerMessageError> {
         let message = match bytes.try_get_u8()? {
             RAFT => return Ok(PeerMessage::Raft(raft::wire::decode(bytes)?)),
@@ -574,7 +573,7 @@ fn encode_outcome(id: u64, Applied { revision, result }: &Applied, out: &mut Byt
         out.put_u8(0);
         out.put_slice(&encode_response(response));
     } else {
-        // Only the command of a faulty peer has a result without a code.
+        // A result has no code only if a faulty peer has delegated a command that must not be delegated.
         let known = RESULTS.iter().find(|(_, known)| known == result);
         out.put_u8(known.map_or(u8::MAX, |(code, _)| *code));
     }

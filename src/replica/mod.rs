@@ -13,28 +13,28 @@
 //!   packet ────> gossip ──> joining, membership policy ──> raft
 //! ```
 //!
-//! Each row imports only from its own row and those below, and `tests/tidy` allows no circle.
+//! Each module in the table imports only from its own row and the rows below. `tests/tidy` forbids import cycles.
 //!
 //! | module | type | what it does |
 //! |---|---|---|
-//! | `node` | [`Replica`] | holds the parts, runs them in order, and does what needs several at once |
+//! | `node` | [`Replica`] | owns the components, runs them in order, and has the logic that spans several |
 //! | `startup` | | decides what a start does with the data directory, before a replica exists |
-//! | `membership` | `Membership` | finds or creates a cluster; stops a replaced one; tracks requests to leave and those of tools; decides on the members |
-//! | `disk` | `Persistence` | writes and reads the log and the snapshots; finds damage in the files |
-//! | `apply` | `Applier` | applies committed entries to the store; compacts, upgrades and compares it; logs the time of leases |
-//! | `requests` | `Requests` | holds the writes and reads of clients from admission to answer; forwards writes |
-//! | `flow` | `Flow` | decides when a write may enter and when a batch may leave, and names the reason for a wait |
-//! | `capacity` | `Capacity` | says whether memory, quotas and disks have room for new values; raises alarms |
-//! | `context` | `Context` | lends a part the settings, the leadership, Raft, the peers and the output |
+//! | `membership` | `Membership` | joins or bootstraps a cluster; fences a replaced one; tracks requests to leave and to change members; decides on membership changes |
+//! | `disk` | `Persistence` | writes and reads the log and the snapshots; finds corruption in the files |
+//! | `apply` | `Applier` | applies committed entries to the store; compacts, upgrades and compares it; logs the ticks by which leases expire |
+//! | `requests` | `Requests` | tracks the writes and reads of clients from admission to response; forwards writes |
+//! | `flow` | `Flow` | decides when a write may enter and when a batch may be sent, and gives the reason for a wait |
+//! | `capacity` | `Capacity` | decides whether memory, quotas and disks have capacity for puts; raises alarms |
+//! | `context` | `Context` | passes the shared state to a component: the configuration, the leadership, Raft, the peers and the output |
 //! | `peers` | `Peers` | keeps one record for each other server |
-//! | `pace` | `Pace` | measures the disk, the links and pauses, for the timeouts and for operators |
-//! | `output` | `Output` | queues actions and answers |
+//! | `pace` | `Pace` | measures disk and link latencies and process pauses, for the timeouts and for operators |
+//! | `output` | `Output` | queues actions and responses |
 //! | `log` | `LogWriter` | orders and groups the writes of the log |
 //! | `action`, `input`, `message`, `config`, `status`, `report`, `failure`, `file_read`, `seeds`, `waiting`, `advice` | | define the values that enter and leave a replica |
 //!
-//! The fields of a part are private to its module, and no part sees the replica.
+//! The fields of a component are private to its module, and no component has access to the whole replica.
 //!
-//! `R` is the driver's reply handle of a request. A replica returns it with the answer.
+//! The type parameter `R` is the caller's handle for a request. The replica returns it with the response.
 
 mod action;
 mod advice;

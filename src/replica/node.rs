@@ -1,7 +1,6 @@
-//! Holds the parts of a replica, and runs them in order. This module has the work that needs several
-//! parts at once.
+//! Defines [`Replica`], which owns the components of a server and runs them in order. This module and its submodules have the logic that spans several components.
 
-/// Borrows the [`Context`](super::context::Context) of a replica, and leaves its parts free to be borrowed beside it.
+/// Builds the [`Context`](super::context::Context) of a replica. A macro borrows only the fields that it uses, so the caller can borrow a component at the same time.
 macro_rules! context {
     ($replica:ident) => {
         &mut context!(new $replica)
@@ -47,9 +46,9 @@ use crate::raft::{self, Raft, Ready};
 use crate::storage::Storage;
 use crate::types::{Index, LogRoom, NodeId};
 
-/// The interval of the timers that belong neither to Raft nor to gossip.
+/// The interval of the housekeeping, which runs all timers that belong neither to Raft nor to gossip.
 const HOUSEKEEPING_INTERVAL_MS: u64 = 25;
-/// The same while nothing happens. Waking up is most of the work of an idle server.
+/// The housekeeping interval of an idle server. It is longer because wake-ups are most of an idle server's CPU use.
 const IDLE_INTERVAL_MS: u64 = 200;
 
 /// One server as a state machine. See the [module](super).
@@ -68,7 +67,7 @@ pub struct Replica<R> {
     capacity: Capacity,
     deferral: deferral::Deferral,
     pace: Pace,
-    /// The time of the last housekeeping, and the applied index then.
+    /// The time of the last housekeeping, and the applied index at that time.
     housekept: Option<(u64, Index)>,
     output: Output<R>,
 }
@@ -130,9 +129,11 @@ impl<R> Replica<R> {
     /// Returns the time of the next housekeeping.
     fn housekeeping_ms(&self) -> u64 {
         let Some((at_ms, applied)) = self.housekept else { return 0 };
+        // Housekeeping hashes restored data in small steps, so it runs every millisecond until that is done.
         if self.membership.lifecycle.is_hashing() {
             return at_ms + 1;
         }
+
         let is_idle = applied == self.applier.applied().index
             && self.is_serving()
             && self.storage().is_marked()
@@ -152,19 +153,22 @@ impl<R> Replica<R> {
             self.raft.tick(now_ms);
         }
         self.gossip.tick(now_ms);
+
         self.continue_snapshot(now_ms);
         self.applier.continue_hashing(context!(self), now_ms);
+
         if now_ms >= self.housekeeping_ms() {
             self.housekept = Some((now_ms, self.applier.applied().index));
             self.keep_house(now_ms);
         }
     }
 
+    /// Runs the periodic work of all components. The order of the steps matters.
     fn keep_house(&mut self, now_ms: u64) {
-        // All later steps use the timeouts.
+        // Update the timeouts first, because all later steps use them.
         self.adjust_timing(now_ms);
 
-        // Requests are sent away before they expire, because clients then retry them at another member.
+        // Reject the waiting requests of a server that cannot serve before expiring them. Clients retry a rejected request at another member.
         self.judge_serving(now_ms);
         let is_electing = self.is_electing(now_ms);
         self.requests.expire(is_electing, self.is_stopping(), context!(self), now_ms);
@@ -174,7 +178,7 @@ impl<R> Replica<R> {
         self.announce_fitness();
         self.announce_refusals();
 
-        // The links are current now, and a peer without one may be a stranger.
+        // Membership has just updated the links, so a peer that has no link and is unknown to gossip can be forgotten.
         self.peers.forget_strangers(|id| self.gossip.member(id).is_some());
         self.peers.forget_outdated(now_ms);
         let configuration = self.raft.configuration();
@@ -182,7 +186,7 @@ impl<R> Replica<R> {
         self.peers.report_skews(configuration, &mut self.output);
         self.peers.report_blocked_udp(&mut self.gossip, &mut self.output, now_ms);
 
-        // The choice of a successor, compactions, lease ticks and alarms use the room that this step finds.
+        // Update the free space first. The choice of a successor, compactions, lease ticks and alarms all depend on it.
         self.make_room(now_ms);
         self.yield_to_faster_disks(now_ms);
         let room = self.storage().log_room();
@@ -197,8 +201,7 @@ impl<R> Replica<R> {
         self.cut_snapshot(now_ms);
     }
 
-    /// Leaves the time in which this process did not run out of all measurements. Returns whether there
-    /// was such a time.
+    /// Detects that the process was paused, and excludes that time from the timeouts of requests and of Raft. Returns whether there was a pause.
     fn notice_pause(&mut self, now_ms: u64) -> bool {
         let Some(paused_ms) = self.pace.called(now_ms) else { return false };
         self.requests.postpone(paused_ms);
@@ -206,9 +209,9 @@ impl<R> Replica<R> {
         true
     }
 
-    /// Passes the measurements between gossip and Raft, and logs a change of what is slow.
+    /// Adapts the timeouts of Raft and gossip to the measured latencies, and logs when a disk or link becomes slow or recovers.
     fn adjust_timing(&mut self, now_ms: u64) {
-        // No election waits for a non-voter, but probes and links must reach it.
+        // Elections never wait for a non-voter, so their timeout ignores its round trip. The timeouts of probes and links include it.
         let longest = self.gossip.round_trips().filter(|(_, id)| !self.is_non_voter(*id)).max();
         let farthest = self.gossip.round_trips().max();
         self.raft.timing_mut().set_round_trip(longest.map_or(0, |(took_ms, _)| took_ms));
@@ -229,18 +232,18 @@ impl<R> Replica<R> {
             self.applier.trim(now_ms);
         }
 
-        // A shorter backlog lets Raft return further entries.
+        // Apply first, because Raft returns more committed entries only while the backlog has space.
         self.apply_backlog(now_ms);
         self.cut_snapshot(now_ms);
         self.drain_gossip(now_ms);
 
-        // Read rounds of a former leader end before the change is noticed, so they prove nothing about the new one.
+        // Process the results of the former leader's read rounds before handling a leader change. Otherwise they would count as proof that this server has caught up with the new leader.
         self.take_readies(now_ms);
         self.notice_leadership(now_ms);
         self.requests.notice_format(self.store().format());
         self.serve_reads();
 
-        // New requests take the place of those that have just ended. The compaction of a replay precedes them.
+        // Start new requests in place of those that have just completed. If the startup replay has dropped history, its compaction must enter the log before them.
         if !self.is_loading() {
             self.applier.end_replay(context!(self));
         }
@@ -252,18 +255,18 @@ impl<R> Replica<R> {
         self.requests.report_patience(self.applier.store(), context!(self), now_ms);
         self.announce_holding();
 
-        // The followers get their entries before those leave the memory.
+        // Send new entries to the followers before evicting them from memory.
         let has_more = self.take_readies(now_ms);
         self.evict_entries();
         self.pace.expect_call(self.housekeeping_ms().max(now_ms));
 
-        // The log comes last, so that all Readys of this call share a write.
+        // Run the log writer last, so that all `Ready`s of this call share one disk write.
         let has_news = self.continue_log(now_ms);
         self.persistence.mark_log(self.is_stopping(), &mut self.output, now_ms);
         has_news || has_more
     }
 
-    /// Returns the time of the next step of trimming.
+    /// Returns the time of the next step of freeing compacted history.
     fn trim_at_ms(&self) -> u64 {
         self.applier
             .trim_at_ms(|| self.is_memory_scarce() || self.storage().log_room() < LogRoom::Enough)
@@ -274,12 +277,12 @@ impl<R> Replica<R> {
         std::iter::from_fn(|| self.output.next_action()).find(|action| self.peers.allows(action))
     }
 
-    /// Returns the next answer to requests.
+    /// Returns the next response to client requests. A fenced server returns none.
     pub fn poll_answer(&mut self) -> Option<Answer<R>> {
         self.output.next_answer().filter(|_| !self.membership.succession.is_superseded())
     }
 
-    /// Returns true if the limit of actions was reached before the end.
+    /// Processes Raft's `Ready`s until there are no more, or the output queue is full. Returns true if it stopped because the queue is full.
     fn take_readies(&mut self, now_ms: u64) -> bool {
         while !self.output.is_full() {
             self.raft.set_apply_limit(self.apply_limit());
@@ -289,18 +292,21 @@ impl<R> Replica<R> {
         true
     }
 
-    /// Turns one `Ready` of Raft into actions: sends the messages that need no sync, queues the
+    /// Converts one `Ready` of Raft into actions: sends the messages that need no sync, queues the
     /// writes of the log, and applies committed entries.
     fn take_ready(&mut self, ready: Ready, now_ms: u64) {
         let must_sync = ready.must_sync();
         self.output.send_raft(ready.send_now);
+
         let Ready { number, hard_state, entries, snapshot_writes, .. } = ready;
         let persist = Persist { number, hard_state, entries, snapshot_writes };
         self.persistence.persist(persist, must_sync, ready.send_after_persist, &mut self.output);
+
         for entry in ready.committed {
             self.applier.deliver(entry, &mut self.requests, &mut self.output);
         }
         self.apply_backlog(now_ms);
+
         for read in ready.read_states {
             self.requests.round_ended(read, now_ms);
         }
@@ -310,6 +316,7 @@ impl<R> Replica<R> {
         for request in ready.snapshot_reads {
             self.read_chunk(request);
         }
+
         if let Some(reason) = ready.step_down {
             self.event(Event::SteppedDown(reason));
         }
@@ -323,7 +330,7 @@ impl<R> Replica<R> {
         if before.epoch() != (term, leader) {
             self.leadership = Leadership { term, leader, since_ms: now_ms, ..before };
             if before.is_local() {
-                // Followers send their writes to the next leader themselves.
+                // This server no longer leads. Reject the writes that followers have forwarded, so that they resend them to the next leader, and queue those of its own clients again.
                 self.request_queued_again(now_ms);
             }
             self.requests.leader_changed(&before, term, now_ms);
@@ -335,12 +342,12 @@ impl<R> Replica<R> {
         self.leadership.is_local()
     }
 
-    /// Returns whether this server stops, or was removed.
+    /// Returns whether this server is shutting down, or was removed from its cluster.
     fn is_stopping(&self) -> bool {
         self.membership.departures.is_stopping()
     }
 
-    /// Queues an event for the log.
+    /// Queues an event for the server's diagnostic log.
     pub fn event(&mut self, event: Event) {
         self.output.event(event);
     }

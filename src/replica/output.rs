@@ -1,4 +1,4 @@
-//! Queues the actions and the answers of a replica until the driver takes them.
+//! Queues the actions and the responses of a replica until the driver takes them.
 
 use std::collections::VecDeque;
 use std::error::Error;
@@ -13,17 +13,17 @@ use crate::types::NodeId;
 /// The number of queued actions at which the driver executes them before Raft is asked for more.
 /// Otherwise a restart would queue the actions of the whole log.
 const MAX_ACTIONS: usize = 4 << 10;
-/// The least interval between two reports of refused messages.
+/// The least interval between two log events about invalid peer messages.
 const REFUSAL_INTERVAL_MS: u64 = 1_000;
 
-/// The two queues. `R` is the handle for the reply to a client.
+/// The queues of actions and responses that the driver has not taken yet. `R` is the handle for the reply to a client.
 #[derive(Debug)]
 pub(crate) struct Output<R> {
     actions: VecDeque<Action>,
     answers: VecDeque<Answer<R>>,
     /// See [`Tuning::traces`](super::Tuning::traces).
     traces: bool,
-    /// No refused message is reported before this time.
+    /// No invalid peer message is logged before this time.
     report_refusal_at_ms: u64,
 }
 
@@ -78,7 +78,7 @@ impl<R> Output<R> {
         self.event(Event::Integrity(event));
     }
 
-    /// Reports a refused message, but at most one a second: a faulty peer may send many.
+    /// Logs an invalid peer message, at most once per second, because a faulty peer may send many.
     pub(crate) fn refuse_message(&mut self, from: NodeId, error: &dyn Error, now_ms: u64) {
         if now_ms >= self.report_refusal_at_ms {
             self.report_refusal_at_ms = now_ms + REFUSAL_INTERVAL_MS;
@@ -86,7 +86,7 @@ impl<R> Output<R> {
         }
     }
 
-    /// Publishes a step, if the simulator checks them.
+    /// Emits an internal step for the simulator's checks. Does nothing unless tracing is on.
     pub(crate) fn trace(&mut self, step: impl FnOnce() -> Step) {
         if self.traces {
             self.push(Action::Trace(step()));
@@ -109,6 +109,7 @@ impl<R> Output<R> {
         }
     }
 
+    /// Rejects requests so that their clients try another member.
     pub(crate) fn send_away(&mut self, replies: Vec<R>, reason: Unready) {
         if !replies.is_empty() {
             self.answers.push_back(Answer::SentAway(replies, reason));

@@ -1,15 +1,15 @@
-//! Measures the disk, the links and the pauses of this process, and reports what is slow.
+//! Measures the latencies of the disk and the links, detects pauses of this process, and reports what is slow.
 //!
 //! ```text
 //!   durable writes of the log ──┬──> Timing: the timeouts of Raft, gossip, links and calls
 //!   round trips of gossip ──────┤
-//!   messages that arrive slowly ┴──> Slowness: the log, the status and the metrics
+//!   messages that arrive slowly ┴──> SlowComponents: the log, the status and the metrics
 //! ```
 //!
-//! A late timer shows a pause of this process, which counts against no peer.
+//! A timer that fires late shows that this process was paused. That time is not held against any peer.
 //!
 //! One slow disk delays no write while its store runs ahead of it, by up to 8 MiB. `mokv_raft_applied_index` minus
-//! `mokv_raft_durable_index` is that distance in entries. A leader hands over if its disk then delays the writes, or is
+//! `mokv_raft_durable_index` is that distance in entries. A leader transfers leadership if its disk then delays the writes, or is
 //! the only full one. If all disks are slow together, as on shared storage, writes wait and reads go on.
 
 use super::action::Event;
@@ -18,23 +18,22 @@ use super::report::Traffic;
 use super::status::Slowness;
 use crate::types::{NodeId, Timing};
 
-/// A timer that is later than this shows a pause of the process.
+/// A timer that fires more than this late shows that the process was paused.
 const MAX_LATE_MS: u64 = 20;
 /// A disk is slow if two durable writes in a row take this long.
 const SLOW_DISK_MS: u64 = 100;
-/// It is also slow if one takes this long.
+/// A disk is slow if a single durable write takes this long.
 const STALLED_DISK_MS: u64 = 1_000;
 /// A link is slow if a round trip, or the arrival of one message, takes this long.
 const SLOW_LINK_MS: u64 = 250;
-/// The time for which a slow write or message is reported.
+/// The time for which a disk or link is reported as slow after a slow write or message.
 const REPORT_MS: u64 = 30_000;
-/// A leader hands over once writes have waited for its disk for this much longer than they have not. A burst or a
-/// snapshot on one of several equal disks stays below that.
+/// A leader transfers leadership once the time in which its disk was the bottleneck exceeds the time in which it was not by this much. A burst of writes, or a snapshot on one of several equal disks, stays below this limit.
 const BOTTLENECK_MS: u64 = 2_000;
-/// The longest time that one observation stands for.
+/// The most time that one sample adds to, or subtracts from, `bottleneck_ms`.
 const MAX_SAMPLE_MS: u64 = 50;
 
-/// The measurements of this server.
+/// The latency measurements of this server's disk and links, and the pauses of its process.
 #[derive(Debug, Default)]
 pub(crate) struct Pace {
     /// The time of the driver's last call.
@@ -45,11 +44,11 @@ pub(crate) struct Pace {
     pause_ms: (u64, u64),
     /// The start of the durable write of the log that is in flight.
     flush_began_ms: Option<u64>,
-    /// The duration of the one before it.
+    /// The duration of the last completed durable write of the log.
     last_flush_ms: u64,
-    /// The time for which this leader's disk was the bottleneck of the cluster, less that for which it was not.
+    /// The time for which this leader's disk was the bottleneck of the cluster, minus the time for which it was not.
     bottleneck_ms: u64,
-    /// The time of the last such observation.
+    /// The time at which `bottleneck_ms` was last updated.
     sampled_ms: u64,
     slowness: Slowness,
     /// The times until which the disk and the link are reported as slow.
@@ -77,12 +76,12 @@ impl Pace {
         self.traffic = traffic;
     }
 
-    /// Notes the time by which the driver must call again.
+    /// Records the time by which the driver must call again. A later call shows that the process was paused.
     pub(crate) fn expect_call(&mut self, due_ms: u64) {
         self.due_ms = Some(due_ms);
     }
 
-    /// Notes a call of the driver. Returns the time for which the process did not run, if it is late.
+    /// Records a call by the driver. If the call is late, returns the time for which the process was paused.
     pub(crate) fn called(&mut self, now_ms: u64) -> Option<u64> {
         self.now_ms = now_ms;
         let due_ms = self.due_ms.filter(|due_ms| now_ms > due_ms + MAX_LATE_MS)?;
@@ -91,12 +90,12 @@ impl Pace {
         Some(now_ms - due_ms)
     }
 
-    /// Notes that a durable write of the log begins.
+    /// Records that a durable write of the log begins.
     pub(crate) fn flush_began(&mut self) {
         self.flush_began_ms = Some(self.now_ms);
     }
 
-    /// Notes that a write of the log is done.
+    /// Handles the completion of a log write. If it was a durable write, its latency updates the timeouts.
     pub(crate) fn flushed(&mut self, timing: &mut Timing, now_ms: u64) {
         let Some(took_ms) = self.flush_ms(now_ms) else { return };
         self.flush_began_ms = None;
@@ -105,7 +104,7 @@ impl Pace {
         self.last_flush_ms = took_ms;
     }
 
-    /// Notes whether the cluster waits for this leader's disk. Returns true, once, if it has mostly done so for a while.
+    /// Records whether commits currently wait for this leader's disk. Returns true, and starts counting again, once they have mostly done so for `BOTTLENECK_MS`.
     pub(crate) fn stays_bottleneck(
         &mut self,
         is_bottleneck: bool,
@@ -119,7 +118,7 @@ impl Pace {
             return false;
         }
 
-        // Among equally slow disks, any one is the last for a few writes.
+        // Among equally slow disks, each is the last to finish for a few writes, so the limit grows with the disk latency.
         self.bottleneck_ms += sample_ms;
         let is_lasting = self.bottleneck_ms >= BOTTLENECK_MS + timing.voting_ms();
         if is_lasting {
@@ -128,13 +127,15 @@ impl Pace {
         is_lasting
     }
 
-    /// Logs a change of what is slow.
+    /// Logs when the disk or a link becomes slow, or is fast again.
     pub(crate) fn report<R>(&mut self, output: &mut Output<R>, now_ms: u64) {
         if let Some(age_ms) = self.flush_ms(now_ms).filter(|age_ms| *age_ms > self.last_flush_ms) {
             self.disk_took(age_ms, now_ms);
         }
+
         self.slowness.disk_ms.take_if(|_| now_ms >= self.until_ms.0);
         self.slowness.link.take_if(|_| now_ms >= self.until_ms.1);
+
         let before = std::mem::replace(&mut self.logged, self.slowness);
         let now = self.slowness;
         if before.disk_ms.is_some() != now.disk_ms.is_some() {
@@ -145,7 +146,7 @@ impl Pace {
         }
     }
 
-    /// Returns the age of the durable write in flight. It may have ended as early as a pause began.
+    /// Returns how long the durable write in flight has taken so far. Just after a pause of the process, the pause is excluded, because the write may have completed at its start.
     fn flush_ms(&self, now_ms: u64) -> Option<u64> {
         let (paused_at_ms, resumed_at_ms) = self.pause_ms;
         let until_ms = if now_ms <= resumed_at_ms + MAX_LATE_MS { paused_at_ms } else { now_ms };
@@ -159,7 +160,7 @@ impl Pace {
         }
     }
 
-    /// Notes the duration of a round trip or a message.
+    /// Records the duration of a round trip or a message, and marks the link as slow if it took too long.
     pub(crate) fn link_took(&mut self, took_ms: u64, peer: NodeId, now_ms: u64) {
         if took_ms >= SLOW_LINK_MS {
             self.slowness.link = Some((took_ms, peer));

@@ -1,12 +1,8 @@
-//! Keeps one record for each other server: its link, and what it has said about itself.
+//! Keeps one record for each other server: the state of its link, and what it has reported about itself.
 //!
-//! A peer names its format once, when it connects. That may be before gossip knows the peer, and its
-//! connection may outlast gossip's memory of it. So the record of a *stranger*, which has no link and
-//! is unknown to gossip, is dropped only when there are too many.
+//! A peer reports its latest data format once, when it connects. That may be before gossip has discovered the peer, and the connection may outlast the peer's entry in gossip. So the record of an *unknown peer*, which this server does not dial and gossip does not list, is dropped only when there are too many.
 //!
-//! A release forms a cluster only with the one before it. A peer is *outdated* once it has named an older format or
-//! generation. It then counts as disconnected, and only profiles pass, so it gets no entry and no vote. An upgraded
-//! process keeps its id, and its first profile ends the refusal. A missing profile proves nothing.
+//! A release forms a cluster only with the one before it. A peer is *outdated* once it has reported an older format or release generation. It then counts as disconnected, and only peer info messages are exchanged with it, so it gets no entry and no vote. An upgraded process keeps its node id, and its first peer info ends the rejection. A peer that has sent no peer info is not considered outdated for that.
 
 mod address_book;
 mod clocks;
@@ -34,47 +30,46 @@ use reports::Questions;
 use udp::UdpWarning;
 use usage::Usage;
 
-/// The most strangers that keep their records.
+/// The most records that are kept for peers that this server does not dial and gossip does not list.
 const MAX_STRANGERS: usize = MAX_MEMBERS;
-/// The time within which the profile of a displaced peer follows its link.
+/// The time within which a peer that has moved to a new address sends its peer info after it connects.
 const INTRODUCTION_MS: u64 = 1_500;
 /// The time after which an outdated peer without a link counts as stopped. A running one dials more often.
 const OUTDATED_MS: u64 = 30_000;
 
-/// The knowledge about one peer.
+/// The state of the link to one peer, and what the peer has reported about itself.
 #[derive(Debug, Default)]
 struct Peer {
-    /// The address at which the driver keeps a link to it.
+    /// The address at which the driver keeps a link to the peer.
     addr: Option<String>,
-    /// That link is up.
+    /// Set while the link to the peer is up.
     is_link_up: bool,
-    /// It has named a release that is too old.
+    /// Set if the peer has reported a release that is too old.
     is_outdated: bool,
-    /// The latest format that it knows.
+    /// The latest data format that the peer supports.
     format: Option<Format>,
-    /// The time at which it last made a link to this server.
+    /// The time at which the peer last connected to this server.
     linked_ms: u64,
-    /// That was [`INTRODUCTION_MS`] ago.
+    /// Set once [`INTRODUCTION_MS`] have passed since the peer connected, so that any peer info with a new address has arrived.
     is_introduced: bool,
     profile: Option<Profile>,
-    /// Its last profile had `non-voter`. This outlasts its links.
+    /// Set if the last peer info had the setting `non-voter`. Unlike the peer info, this is kept across reconnects.
     is_non_voter: bool,
-    /// The room in its log, if that is not enough, and the time at which this report expires. A
-    /// follower knows only that of the leader, by its refusals.
+    /// The free space of the peer's log if it is short of space, and the time at which this report expires. A follower has this only for the leader, and infers it from the leader's rejections.
     room: Option<(LogRoom, u64)>,
-    /// Its last report, and the time of arrival.
+    /// The peer's last status report, and the time of its arrival.
     report: Option<(Report, u64)>,
     condition: Option<Condition>,
-    /// The time at which it is asked for a report, even if no client wants one.
+    /// The time at which the peer is next asked for a report, even if no client wants one.
     poll_at_ms: u64,
-    /// The memory limit in its last report. A member that is down will have to load the history, too.
+    /// The memory limit in the peer's last report. It is kept while the peer is down, because the peer must be able to load the history when it returns.
     max_memory_bytes: Option<usize>,
-    /// The least times by which its clock is ahead of this server's, and behind it.
+    /// Lower bounds, in ms, on how far the peer's clock is ahead of this server's, and how far it is behind.
     clock: Option<(u64, u64)>,
-    /// The log has reported its clock.
+    /// Set if the peer's clock skew has been logged, and its end has not.
     is_skewed: bool,
     udp_warning: UdpWarning,
-    /// Its last count of calls, and the time of arrival.
+    /// The peer's last usage report, and the time of its arrival.
     usage: Option<(Bytes, u64)>,
 }
 
@@ -88,14 +83,14 @@ impl Peer {
 #[derive(Debug)]
 pub(crate) struct Peers {
     local: NodeId,
-    /// The profile that this server sends to them.
+    /// The peer info that this server sends to its peers.
     pub(crate) own_profile: Profile,
     records: BTreeMap<NodeId, Peer>,
-    /// A record may have a `room`. Otherwise the admission of a write looks up none.
+    /// Set if any peer may be short of log space. While it is false, the admission of a write skips the lookups.
     has_full_logs: bool,
     /// The Unix time at which this server's monotonic clock was 0.
     epoch_ms: Option<u64>,
-    /// The warnings that this server reports. `None` without TLS.
+    /// The warnings about this server's own certificates, which it reports to its peers. `None` without TLS.
     pub(crate) own_certificates: Option<CertificateWarnings>,
     questions: Questions,
     usage: Usage,
@@ -139,6 +134,7 @@ impl Peers {
                 peer.profile = None;
             }
         }
+
         for (&&id, &addr) in wanted {
             let peer = self.record(id);
             if peer.addr.as_ref() != Some(addr) {
@@ -148,7 +144,7 @@ impl Peers {
         }
     }
 
-    /// Drops the records of the strangers that connected first, if there are too many.
+    /// Drops the oldest records of peers that this server does not dial and gossip does not list, if there are too many.
     pub(crate) fn forget_strangers(&mut self, is_in_gossip: impl Fn(NodeId) -> bool) {
         if self.records.len() <= MAX_STRANGERS {
             return;
@@ -177,7 +173,7 @@ impl Peers {
         self.ids(|peer| peer.addr.is_some())
     }
 
-    /// Notes that the link to a peer is up, or down.
+    /// Records that the link to a peer is up, or down.
     pub(crate) fn set_link_up(&mut self, id: NodeId, is_up: bool) {
         self.record(id).is_link_up = is_up;
     }
@@ -196,7 +192,7 @@ impl Peers {
         self.ids(Peer::is_connected)
     }
 
-    /// Notes that a peer has made a link to this server. It may be a new process, with other settings.
+    /// Records that a peer has connected to this server. It may be a new process with other settings, so its earlier peer info and clock skew are discarded.
     pub(crate) fn linked(&mut self, id: NodeId, latest: Format, now_ms: u64) {
         let peer = self.record(id);
         peer.format = Some(latest);
@@ -207,13 +203,14 @@ impl Peers {
         peer.is_introduced = false;
     }
 
+    /// Marks the peers that have had enough time since they connected to send their peer info.
     pub(crate) fn end_introductions(&mut self, now_ms: u64) {
         for peer in self.records.values_mut().filter(|peer| peer.format.is_some()) {
             peer.is_introduced = now_ms >= peer.linked_ms + INTRODUCTION_MS;
         }
     }
 
-    /// Returns whether a peer has made a link, and has not named another address than that in the log.
+    /// Returns whether a peer has connected to this server, and has had time to report a new address without doing so. It is then assumed to be at its address in the log.
     pub(crate) fn has_dialed_from_home(&self, id: NodeId, configuration: &Configuration) -> bool {
         let is_home = |Profile { peer_urls, .. }: &Profile| {
             configuration.roster.seat_of(id).is_some_and(|seat| seat.advertised == *peer_urls)
@@ -223,22 +220,22 @@ impl Peers {
         peer.is_some_and(|peer| peer.profile.as_ref().is_none_or(is_home))
     }
 
-    /// Returns whether another member has made a link to this process.
+    /// Returns whether another member has connected to this process.
     pub(crate) fn is_dialed(&self, configuration: &Configuration) -> bool {
         self.other_members(configuration).any(|id| self.format_of(id).is_some())
     }
 
-    /// Returns the latest format that a peer has said that it knows.
+    /// Returns the latest data format that a peer supports, if it has reported one.
     pub(crate) fn format_of(&self, id: NodeId) -> Option<Format> {
         self.records.get(&id)?.format
     }
 
-    /// Returns the same for all peers that have said it.
+    /// Returns the latest supported data format of each peer that has reported one.
     pub(crate) fn formats(&self) -> impl Iterator<Item = (NodeId, Format)> {
         self.records.iter().filter_map(|(id, peer)| Some((*id, peer.format?)))
     }
 
-    /// Notes that a peer runs a release that is too old. Returns false if that was known.
+    /// Records that a peer runs a release that is too old. Returns false if that was already recorded.
     pub(crate) fn mark_outdated(&mut self, id: NodeId) -> bool {
         !std::mem::replace(&mut self.record(id).is_outdated, true)
     }
@@ -251,14 +248,14 @@ impl Peers {
         self.ids(|peer| peer.is_outdated)
     }
 
-    /// Stops naming the outdated peers that have stopped. If one returns, it names its release again.
+    /// Clears the outdated flag of peers that appear to have stopped. A peer that returns reports its release again.
     pub(crate) fn forget_outdated(&mut self, now_ms: u64) {
         for peer in self.records.values_mut() {
             peer.is_outdated &= peer.is_link_up || now_ms < peer.linked_ms + OUTDATED_MS;
         }
     }
 
-    /// Returns false for a message that its receiver must not get.
+    /// Returns whether `action` may be executed. An outdated peer must get no message other than peer info.
     pub(crate) fn allows(&self, action: &Action) -> bool {
         let Action::Send { to, message } = action else { return true };
         matches!(message, PeerMessage::Profile(_)) || !self.is_outdated(*to)
@@ -284,17 +281,17 @@ impl Peers {
         peer.profile = Some(profile);
     }
 
-    /// Returns the profile that a peer has sent over its present link.
+    /// Returns the peer info that a peer has sent over its current connection.
     pub(crate) fn profile_of(&self, id: NodeId) -> Option<&Profile> {
         self.records.get(&id)?.profile.as_ref()
     }
 
-    /// Returns the same, or this server's own profile.
+    /// Returns the peer info of `id`, which may be this server.
     pub(crate) fn profile_or_own(&self, id: NodeId) -> Option<&Profile> {
         if id == self.local { Some(&self.own_profile) } else { self.profile_of(id) }
     }
 
-    /// Returns whether a server has no vote, and is known to want none.
+    /// Returns whether a server has no vote, and is known to have the setting `non-voter`.
     pub(crate) fn is_non_voter(&self, id: NodeId, configuration: &Configuration) -> bool {
         let has_setting = if id == self.local {
             self.own_profile.is_non_voter
@@ -304,22 +301,22 @@ impl Peers {
         has_setting && !configuration.is_voter(id)
     }
 
-    /// Returns the time at which a peer has last made a link to this server.
+    /// Returns the time at which a peer last connected to this server.
     pub(crate) fn linked_ms(&self, id: NodeId) -> u64 {
         self.records.get(&id).map_or(0, |peer| peer.linked_ms)
     }
 
-    /// Returns the profiles of all peers that have sent one.
+    /// Returns the peer info of all peers that have sent it.
     pub(crate) fn profiles(&self) -> impl Iterator<Item = (NodeId, &Profile)> {
         self.records.iter().filter_map(|(id, peer)| Some((*id, peer.profile.as_ref()?)))
     }
 
-    /// Returns whether a connected peer has said that new values must wait.
+    /// Returns whether a connected peer has asked to pause puts.
     pub(crate) fn holds_values(&self, id: NodeId) -> bool {
         self.profile_of(id).is_some_and(|profile| profile.holds_values) && self.is_connected(id)
     }
 
-    /// Records that the log of a peer has less than enough room, until `until_ms`.
+    /// Records that the log of a peer is short of space. The record expires at `until_ms`.
     pub(crate) fn set_room(&mut self, id: NodeId, room: LogRoom, until_ms: u64) {
         if let Some(peer) = self.records.get_mut(&id).filter(|peer| peer.addr.is_some()) {
             peer.room = Some((room, until_ms));
@@ -327,13 +324,13 @@ impl Peers {
         }
     }
 
-    /// Returns the room in the log of a peer.
+    /// Returns the free space in the log of a peer. Without a report, the peer is assumed to have enough.
     pub(crate) fn room_of(&self, id: NodeId) -> LogRoom {
         let told = if self.has_full_logs { self.records.get(&id) } else { None };
         told.and_then(|peer| peer.room).map_or(LogRoom::Enough, |(room, _)| room)
     }
 
-    /// Returns the ability of a peer to lead, by its reports.
+    /// Returns how suitable a peer is as the next leader, according to its reports.
     pub(crate) fn fitness_of(&self, id: NodeId) -> Fitness {
         if self.profile_of(id).is_some_and(|profile| profile.is_draining) {
             Fitness::Stopping
@@ -404,7 +401,7 @@ mod tests {
         let gossiping = NodeId(3);
         [member, gossiping].into_iter().for_each(|id| peers.linked(id, Format::LATEST, 0));
         set_links(&mut peers, &[member]);
-        // Later strangers have lower ids.
+        // Peers that connect later have lower ids, so that the order of ids does not decide.
         let strangers = Vec::from_iter((10..1_000).rev().map(NodeId));
         for (now_ms, id) in (1..).zip(&strangers) {
             peers.linked(*id, Format::LATEST, now_ms);

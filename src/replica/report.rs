@@ -3,38 +3,38 @@
 use super::status::{Alarms, Role};
 use crate::types::{Index, NodeId};
 
-/// The state of one member, in its own view.
+/// The status that a member reports about itself to the other members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
-    /// Its role.
+    /// The role of the member.
     pub role: Role,
-    /// The reasons for which it refuses new values.
+    /// The reasons why the member rejects puts.
     pub alarms: Alarms,
-    /// The last entry applied to its store.
+    /// The last entry applied to the member's store.
     pub applied: Index,
-    /// Its resident memory.
+    /// The resident memory of the member's process.
     pub memory_bytes: u64,
-    /// The memory at which it refuses new values.
+    /// The member's memory limit, at which it rejects puts.
     pub max_memory_bytes: u64,
-    /// The calls of its clients.
+    /// Statistics of the calls of the member's clients.
     pub traffic: Traffic,
-    /// Its release.
+    /// The version of the member's release.
     pub version: String,
 }
 
-/// The calls that a server has answered since its start.
+/// Statistics of the calls that a server has completed since its start.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Traffic {
-    /// The time of the count, on that server's clock.
+    /// The time at which the statistics were taken, on the reporting server's clock.
     pub at_ms: u64,
-    /// A histogram of their durations, with at most 255 buckets in ascending order.
+    /// A histogram of the call durations, with at most 255 buckets in ascending order.
     pub buckets: Vec<Bucket>,
 }
 
-/// The calls that took longer than those of the previous bucket.
+/// One bucket of a latency histogram: the calls that took longer than the previous bucket's limit, and at most `max_us`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Bucket {
-    /// The longest duration.
+    /// The upper limit of the bucket, in microseconds.
     pub max_us: u64,
     /// The number of reads.
     pub reads: u64,
@@ -47,15 +47,15 @@ pub struct Bucket {
 pub struct DiskUse {
     /// The size of the files of the log and the snapshots.
     pub data_bytes: u64,
-    /// The size of their file system, or 0 if that reports none.
+    /// The size of the filesystem, or 0 if it reports none.
     pub disk_bytes: u64,
-    /// Its free space.
+    /// The free space of the filesystem.
     pub free_bytes: u64,
-    /// It has free space, but no inode for a new file. Only the status uses this.
+    /// Set if the filesystem has free space, but no inode for a new file. This is used only for the status.
     pub lacks_inodes: bool,
 }
 
-/// The leader's knowledge of one member.
+/// The replication progress of one member, as the leader sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemberProgress {
     /// The member.

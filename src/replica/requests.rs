@@ -1,11 +1,6 @@
-//! Holds the requests of clients from their admission to their answer: proposes writes, starts read
-//! rounds, and expires both.
+//! Tracks client requests from their admission to their response: proposes writes, starts ReadIndex rounds, and expires both.
 //!
-//! A request waits for as long as the cluster is likely to answer it. While this server has a leader and
-//! a working disk, that is up to a minute. Once it has lacked either for the timeout of a call
-//! (`types/timing.rs`), it fails all waiting requests, so that their clients can try another member.
-//! An election among a living majority does not count towards that timeout, because slow disks can make
-//! it take longer. `serving` and `majority` find the cases in which clients are sent away.
+//! A request waits for as long as the cluster is likely to complete it. While this server has a leader and a working disk, that is up to a minute. Once it has lacked either for the call timeout (`types/timing.rs`), it fails all waiting requests, so that their clients can try another member. An election among a live majority does not count towards that timeout, because slow disks can make it take longer. `serving` and `majority` detect the cases in which requests are rejected at once.
 
 mod delegate;
 mod forwarding;
@@ -31,38 +26,37 @@ use reads::Reads;
 use serving::Serving;
 use writes::{Class, Placement, Proposed, Writes};
 
-/// The further time for which a request waits while the cluster works, but is behind. With the least
-/// timeout of a call, 5 s, this makes a minute.
+/// The extra time for which a request waits while the cluster works but has a backlog. Together with the shortest call timeout, 5 s, this makes a minute.
 const MAX_BACKLOG_MS: u64 = 55_000;
 /// The longest election on the slowest disks and links. This long after the loss of its leader, a server
 /// stops treating an election as progress, whether it votes or not. Without that limit, elections that
 /// keep failing would hold every call until its deadline.
 const MAX_ELECTION_MS: u64 = 20_000;
-/// The time after a stale read in which a follower takes entries and commit notices at once.
+/// For this long after a stale read, a follower has the leader send entries and commit notifications without delay.
 const STALE_READER_MS: u64 = 10_000;
 
-/// The requests that this server has admitted and not answered.
+/// The requests that this server has admitted and not yet responded to.
 #[derive(Debug)]
 pub(crate) struct Requests<R> {
     writes: Writes<R>,
     reads: Reads<R>,
     forwarding: Forwarding,
     serving: Serving,
-    /// Requests wait, because the format of the store is below [`Format::SERVED`].
+    /// Set while requests wait for an upgrade, because the format of the store is below [`Format::SERVED`].
     awaits_upgrade: bool,
-    /// A command of this server itself is queued or in flight.
+    /// Set while a maintenance command of this server (a compaction or an upgrade) is queued or in flight.
     has_own_command: bool,
-    /// The epoch in which this replica last applied an index that a ReadIndex round returned.
+    /// The term and leader under which this replica last caught up, by applying the index that a ReadIndex round returned.
     caught_up_in: Option<Epoch>,
     /// The last time when this replica had a leader and a working disk, or saw an election.
     served_at_ms: u64,
     /// The last term with a known leader, and the time when that leader was lost.
     last_led: (Term, u64),
-    /// This server has just ceased to lead, so forwarded writes may be on their way to it.
+    /// Set for a short time after this server has stopped leading, while forwarded writes may still be on their way to it.
     is_handing_over: bool,
-    /// The epoch in which the leader was told that commit notices may wait.
+    /// The term and leader for which this follower has allowed lazy commit notifications, if it currently does.
     patient_in: Option<Epoch>,
-    /// The time until which further stale reads are expected.
+    /// The time until which more stale reads are expected.
     stale_readers_until_ms: u64,
 }
 
@@ -105,12 +99,12 @@ impl<R> Requests<R> {
         self.writes.len_bytes()
     }
 
-    /// Returns the most bytes that those writes copy from present values.
+    /// Returns an upper bound on the bytes that the uncommitted writes copy from existing values.
     pub(crate) fn copied_bytes(&self) -> usize {
         self.writes.copied_bytes()
     }
 
-    /// Returns the size of the queue of renewals, or of that of the other writes.
+    /// Returns the size of the queued lease renewals if `of_renewals` is set, and otherwise of the other queued writes.
     pub(crate) fn queued_bytes(&self, of_renewals: bool) -> usize {
         self.writes.queued_bytes(of_renewals)
     }
@@ -119,7 +113,7 @@ impl<R> Requests<R> {
         &self.writes.flow
     }
 
-    /// Returns whether this server has lacked a leader or a working disk for as long as a call waits.
+    /// Returns whether this server has lacked a leader or a working disk for longer than the call timeout.
     pub(crate) fn is_stranded(&self, timing: &Timing, now_ms: u64) -> bool {
         now_ms > self.served_at_ms + timing.call_ms()
     }
@@ -147,7 +141,7 @@ impl<R> Requests<R> {
         self.has_own_command
     }
 
-    /// Queues a command of this server itself, before all others.
+    /// Queues a maintenance command of this server, such as a compaction, ahead of all other writes.
     pub(crate) fn write_own(&mut self, command: &Command, now_ms: u64) {
         self.has_own_command = true;
         self.writes.push_first(command, now_ms);
@@ -158,12 +152,12 @@ impl<R> Requests<R> {
         self.writes.push(Waiter::Local(reply), command, now_ms);
     }
 
-    /// Does the same for an encoded transaction.
+    /// Queues the admitted, already encoded transaction of a client.
     pub(crate) fn write_txn(&mut self, reply: R, txn: EncodedTxn<'_>, now_ms: u64) {
         self.writes.push_txn(Waiter::Local(reply), txn, now_ms);
     }
 
-    /// Does the same for the encoded commands of one user.
+    /// Queues the admitted, already encoded commands of one user, with one reply handle for each.
     pub(crate) fn write_group(
         &mut self,
         replies: Vec<R>,
@@ -174,7 +168,7 @@ impl<R> Requests<R> {
         self.writes.push_group(replies, user, commands, now_ms);
     }
 
-    /// Queues the read of a client, unless too many wait.
+    /// Queues the linearizable read of a client, or fails it if too many reads are pending.
     pub(crate) fn read(&mut self, reply: R, output: &mut Output<R>, now_ms: u64) {
         match self.reads.is_full() {
             true => output.fail(vec![reply], Failure::Overloaded),
@@ -197,7 +191,7 @@ impl<R> Requests<R> {
         self.forward_writes(cx, now_ms);
     }
 
-    /// Proposes all queued renewals, or those that are due. Returns whether all of them are in the log.
+    /// Proposes the queued lease renewals: all if `takes_all` is set, and otherwise those that are due. Returns whether all renewals are now in the log.
     pub(crate) fn propose_renewals(
         &mut self,
         takes_all: bool,
@@ -214,20 +208,27 @@ impl<R> Requests<R> {
         is_accepted && self.writes.queued_bytes(true) == 0
     }
 
-    /// Returns false if the batch has failed.
+    /// Appends a batch to the leader's log. If Raft rejects the batch, fails its requests and returns false.
     fn propose(
         &mut self,
         Batch { builder, mut waiters, since_ms, class, copied_bytes, .. }: Batch<R>,
         cx: &mut Context<'_, R>,
         now_ms: u64,
     ) -> bool {
+        debug_assert_eq!(
+            waiters.iter().map(Waiter::count).sum::<u32>(),
+            builder.count(),
+            "each command of a batch has one waiter"
+        );
+
         let term = cx.raft.leadership().0;
         let len_bytes = builder.len_bytes();
         let Ok(index) = cx.raft.propose(builder) else {
-            // Only renewals, or the entries of an earlier leader, can fill the log that far.
+            // Raft's limit for the unwritten log is reached. The window keeps ordinary writes below it, so the cause is renewals, or the entries of an earlier leader.
             self.fail(waiters, Failure::Overloaded, cx.output);
             return false;
         };
+
         let place = Place { index, term, position: 0 };
         forwarding::tell_places(&mut waiters, place, cx);
         self.writes.appended(
@@ -237,8 +238,9 @@ impl<R> Requests<R> {
         true
     }
 
-    /// Takes the waiters of the next committed entry, each with the number of its first command, and
-    /// returns the most bytes that their commands copy. Fails the writes that can no longer be committed.
+    /// Handles the next committed entry, and fails the writes that can no longer be committed.
+    ///
+    /// Returns the waiters of the entry, each with the position of its first command, and an upper bound on the bytes that their commands copy from existing values.
     pub(crate) fn committed(
         &mut self,
         entry: &Entry,
@@ -247,12 +249,13 @@ impl<R> Requests<R> {
         let mut superseded = self.writes.find_proposals(entry);
         superseded.extend(self.writes.superseded(entry.index(), entry.term()));
         self.fail(superseded, Failure::Superseded, output);
+
         let uncommitted_bytes = self.writes.copied_bytes();
         let waiters = self.writes.committed(entry.index(), entry.term()).collect();
         (waiters, uncommitted_bytes - self.writes.copied_bytes())
     }
 
-    /// Handles the result of a waiter's first command. Returns it if a client of this server waits for it.
+    /// Passes the result of a waiter's first command to that waiter. For a client of this server, returns its reply handle and the result instead.
     pub(crate) fn applied(
         &mut self,
         waiter: Waiter<R>,
@@ -283,7 +286,7 @@ impl<R> Requests<R> {
         }
     }
 
-    /// Notes that a round was confirmed or lost.
+    /// Handles the result of a ReadIndex round, which was either confirmed or lost.
     pub(crate) fn round_ended(&mut self, read: ReadState, now_ms: u64) {
         self.reads.round_ended(read.context, read.result.ok());
         if let Ok(index) = read.result {
@@ -291,7 +294,7 @@ impl<R> Requests<R> {
         }
     }
 
-    /// Returns whether a round of reads is confirmed at an index of at most `applied`.
+    /// Returns whether a ReadIndex round is confirmed at an index of at most `applied`, so that its reads can be served.
     pub(crate) fn has_due_reads(&self, applied: Index) -> bool {
         self.reads.has_ready(applied)
     }
@@ -308,14 +311,14 @@ impl<R> Requests<R> {
         }
     }
 
-    /// Notes that a client has read the store without a ReadIndex round.
+    /// Records that a client has read the store without a ReadIndex round.
     pub(crate) fn note_stale_read(&mut self, now_ms: u64) {
         self.stale_readers_until_ms = now_ms + STALE_READER_MS;
     }
 
-    /// Tells the leader whether entries and commit notices may wait, if that has changed.
+    /// Notifies the leader whether it may delay entries and commit notifications for this follower, if that has changed.
     pub(crate) fn report_patience(&mut self, store: &Store, cx: &mut Context<'_, R>, now_ms: u64) {
-        // Watchers and stale reads see a write only once the leader has sent it unasked.
+        // Watchers and stale reads see a write only once the leader has sent it, so a follower that has them allows no delay.
         let is_observed = store.is_watched() || now_ms < self.stale_readers_until_ms;
         let is_patient = !is_observed && !self.awaits_upgrade;
 
@@ -353,7 +356,7 @@ impl<R> Requests<R> {
         self.forwards_lost(peer, leadership, output);
     }
 
-    /// Leaves a pause of the process out of all waits.
+    /// Extends all timeouts by `by_ms`, the duration of a pause of the process.
     pub(crate) fn postpone(&mut self, by_ms: u64) {
         self.served_at_ms += by_ms;
         self.serving.postpone(by_ms);
@@ -374,8 +377,7 @@ impl<R> Requests<R> {
             && now_ms < lost_ms + MAX_ELECTION_MS
     }
 
-    /// Fails the requests that have waited too long. They wait for as long as the cluster shows signs
-    /// of life, and the service ends their calls at their deadlines.
+    /// Fails the requests that have waited too long. While the cluster has a leader or is electing one, requests may wait much longer; the service ends their calls at the clients' deadlines.
     pub(crate) fn expire(
         &mut self,
         is_electing: bool,
@@ -386,6 +388,7 @@ impl<R> Requests<R> {
         let timing = *cx.raft.timing();
         let leader = cx.leadership.leader;
         let since_ms = cx.leadership.since_ms;
+
         let is_reachable = |leader| leader == cx.leadership.local || cx.peers.is_connected(leader);
         let is_led = leader.is_some_and(is_reachable);
         if is_led && !cx.raft.is_stalled_for(timing.election_ms()) || is_electing {
@@ -401,18 +404,18 @@ impl<R> Requests<R> {
         let is_stranded = self.is_stranded(&timing, now_ms);
         let overdue_ms = now_ms.saturating_sub(timing.call_ms());
         if is_stranded || is_led {
-            // The service repeats an overloaded write only if its client still waits.
+            // `Overloaded` returns a write to the service, which retries it only if its client is still waiting.
             let failure = if is_stranded { Failure::NoLeader } else { Failure::Overloaded };
             let not_done = self.writes.expire_queued(overdue_ms);
             self.fail(not_done, failure, cx.output);
         }
 
-        // A cluster that shows signs of life may only be working off a backlog.
+        // A cluster that is still available may just be working off a backlog, so requests in flight get extra time.
         let backlog_ms = if is_stranded { 0 } else { MAX_BACKLOG_MS };
         self.expire_started(overdue_ms.saturating_sub(backlog_ms), cx.output);
     }
 
-    /// Gives up the forwarded renewals that are overdue, and the writes that a former leader has had time to answer.
+    /// Fails the forwarded requests whose response is no longer expected: overdue renewals, and those that a former leader has had enough time to respond to.
     fn expire_forwarded(&mut self, cx: &mut Context<'_, R>, now_ms: u64) {
         let timing = cx.raft.timing();
         let leadership = cx.leadership;
@@ -427,7 +430,7 @@ impl<R> Requests<R> {
         self.fail(unanswered, Failure::OutcomeUnknown, cx.output);
     }
 
-    /// Fails the writes in flight and the reads that began before `cutoff_ms`.
+    /// Fails the reads and the in-flight writes that arrived before `cutoff_ms`.
     fn expire_started(&mut self, cutoff_ms: u64, output: &mut Output<R>) {
         let unknown = self.writes.expire_in_flight(cutoff_ms);
         self.fail(unknown, Failure::OutcomeUnknown, output);
@@ -452,20 +455,21 @@ impl<R> Requests<R> {
         }
     }
 
-    /// Sends the clients of the same requests to other servers.
+    /// Rejects all reads, and the writes that were neither proposed nor forwarded, so that their clients try another member.
     pub(crate) fn send_waiting_away(&mut self, reason: Unready, output: &mut Output<R>) {
         for replies in self.take_waiting(reason.failure(), output) {
             output.send_away(replies, reason);
         }
     }
 
+    /// Takes the reply handles of the queued client writes and of all reads. Other queued writes get `failure`.
     fn take_waiting(&mut self, failure: Failure, output: &mut Output<R>) -> [Vec<R>; 2] {
         let writes =
             self.writes.take_queued().into_iter().flat_map(|batch| batch.waiters).collect();
         [self.fail_others(writes, failure, output), self.reads.expire(u64::MAX)]
     }
 
-    /// Answers the waiters of failed commands.
+    /// Fails the commands of `waiters` with `failure`.
     pub(crate) fn fail(
         &mut self,
         waiters: Vec<Waiter<R>>,
@@ -476,7 +480,7 @@ impl<R> Requests<R> {
         output.fail(replies, failure);
     }
 
-    /// Answers those waiters that are no clients of this server, and returns the clients.
+    /// Fails the waiters that are not clients of this server, and returns the reply handles of those that are.
     fn fail_others(
         &mut self,
         waiters: Vec<Waiter<R>>,
@@ -487,9 +491,10 @@ impl<R> Requests<R> {
         for waiter in waiters {
             match waiter {
                 Waiter::Local(reply) => replies.push(reply),
-                // The follower sees the outcome in its own log.
+                // The follower needs no message, because it finds the outcome in its own log.
                 Waiter::Forwarded { placement: Placement::Known, .. } => {}
                 Waiter::Forwarded { from, id, .. } | Waiter::Delegated { from, id } => {
+                    // This failure is never sent to peers. `NoLeader` makes the follower resend the batch.
                     let failure =
                         if failure == Failure::Superseded { Failure::NoLeader } else { failure };
                     output.send(from, PeerMessage::ForwardReply { id, failure });

@@ -1,18 +1,18 @@
-//! The addresses through which a server finds the others.
+//! The seeds: the configured addresses through which a server finds its cluster, after DNS resolution.
 
 use std::collections::BTreeSet;
 
 /// The result of resolving the seeds.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Seeds {
-    /// The addresses of each name that has some. This server may be among them.
+    /// The addresses of each name that has resolved. This server may be among them.
     pub resolved: Vec<Vec<String>>,
-    /// The names without an address at present.
+    /// The names that currently resolve to no address.
     pub unresolved: Vec<String>,
 }
 
 impl Seeds {
-    /// Returns the state before the first lookup. There may be seeds, so an empty name counts as unresolved.
+    /// Returns the state before the first lookup. It contains an empty placeholder name as unresolved, so that it is not mistaken for having no seeds.
     #[must_use]
     pub fn pending() -> Seeds {
         Seeds { resolved: Vec::new(), unresolved: vec![String::new()] }
@@ -24,8 +24,7 @@ impl Seeds {
         self.resolved.iter().flatten().collect()
     }
 
-    /// Returns whether each name is resolved, and all its addresses of one family pass `test`. A server
-    /// need not listen on both families.
+    /// Returns whether each name is resolved, and all its IPv4 or all its IPv6 addresses pass `test`. One family is enough, because a server need not listen on both.
     pub fn are_all(&self, test: impl Fn(&str) -> bool) -> bool {
         self.unresolved.is_empty() && self.resolved.iter().all(|addrs| passes(addrs, &test))
     }
@@ -39,7 +38,7 @@ impl Seeds {
     }
 }
 
-/// Returns whether all addresses of one family pass `test`.
+/// Returns whether all IPv4 addresses or all IPv6 addresses pass `test`. A family without addresses does not count.
 fn passes(addrs: &[String], test: impl Fn(&str) -> bool) -> bool {
     let (v6, v4): (Vec<_>, Vec<_>) = addrs.iter().partition(|addr| addr.starts_with('['));
     [v4, v6].iter().any(|family| !family.is_empty() && family.iter().all(|it| test(it)))

@@ -5,8 +5,7 @@ use strum::{AsRefStr, VariantArray};
 use super::failure::Unready;
 use crate::types::{ClusterId, Index, NodeId, Revision, Term};
 
-/// The role of a server in its cluster. `mokv.v1.StatusResponse` and the metrics have its name in
-/// lower case. A [`Report`](super::Report) has its number.
+/// The role of a server in its cluster. `mokv.v1.StatusResponse` and the metrics use the variant's name in lower case. A [`Report`](super::Report) uses its number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, AsRefStr, VariantArray, strum::FromRepr)]
 #[strum(serialize_all = "snake_case")]
 pub enum Role {
@@ -22,9 +21,9 @@ pub enum Role {
     Leader = 4,
     /// Was removed from its cluster.
     Removed = 5,
-    /// Has a restored copy, and waits for a majority of the servers that its settings expect.
+    /// Has restored a backup, and waits for a majority of the servers that its settings expect.
     Restored = 6,
-    /// Is a learner by its setting `non-voter`. A report has `Learner` in its place.
+    /// Is a permanent learner, because of the setting `non-voter`. Reports to peers use `Learner` instead.
     #[strum(serialize = "non-voter")]
     NonVoter = 7,
 }
@@ -37,16 +36,16 @@ impl Role {
     }
 }
 
-/// The state of a replica at one moment.
+/// The current status of a replica.
 #[derive(Clone, Debug)]
 pub struct Status {
-    /// Its name.
+    /// The name of the server.
     pub name: String,
-    /// Its id.
+    /// The node id of the server.
     pub id: NodeId,
-    /// Its cluster, if it has entered one.
+    /// The server's cluster, if it has entered one.
     pub cluster: Option<ClusterId>,
-    /// Its role in the cluster.
+    /// The server's role in the cluster.
     pub role: Role,
     /// The leader, if known.
     pub leader: Option<NodeId>,
@@ -62,11 +61,11 @@ pub struct Status {
     pub last_index: Index,
     /// The last entry that the newest snapshot covers.
     pub snapshot_index: Index,
-    /// `None` while the store is being recovered: see [`has_caught_up`](super::Replica::has_caught_up).
+    /// A summary of the store, or `None` while the store is being recovered: see [`has_caught_up`](super::Replica::has_caught_up).
     pub contents: Option<Contents>,
     /// The reason why the replica is not ready.
     pub unready: Option<Unready>,
-    /// The parts of the server that are slow.
+    /// The latencies of the disk and the links, if they are slow.
     pub slowness: Slowness,
 }
 
@@ -88,9 +87,9 @@ pub struct Contents {
 /// A member, as reported to clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServerView {
-    /// Its id.
+    /// The node id of the member.
     pub id: NodeId,
-    /// Its name.
+    /// The name of the member.
     pub name: String,
     /// `host:port` for peers.
     pub peer_addr: String,
@@ -101,33 +100,33 @@ pub struct ServerView {
     /// Whether it has a vote in every majority. In a joint configuration, a server may vote in one
     /// majority and not in the other.
     pub is_voter: bool,
-    /// It has no vote, and is known to have the setting `non-voter`.
+    /// Whether it has no vote, and is known to have the setting `non-voter`.
     pub is_non_voter: bool,
 }
 
 impl ServerView {
-    /// Returns whether this is the member's name or its id.
+    /// Returns whether `name` is the member's name or its node id.
     #[must_use]
     pub fn is_called(&self, name: &str) -> bool {
         self.name == name || self.id.to_string() == name
     }
 }
 
-/// The parts of a server that are slow, now or in the last 30 seconds.
+/// Says whether a server's disk or one of its links is slow, or has been in the last 30 seconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Slowness {
-    /// The duration of a durable write.
+    /// The duration of a durable write, if the disk is slow.
     pub disk_ms: Option<u64>,
-    /// The duration of a round trip or a message, and the peer at the other end.
+    /// The duration of a round trip or a message, and the peer at the other end, if a link is slow.
     pub link: Option<(u64, NodeId)>,
 }
 
-/// The lasting reasons for which new values are refused. A wait for a snapshot is none.
+/// The lasting reasons why puts are rejected. A temporary wait for a snapshot raises no alarm.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Alarms {
     /// The keys fill the memory of this member or of the leader.
     pub memory: bool,
-    /// A quota is the cause of `memory`.
+    /// Set if the `memory` alarm is caused by an exceeded quota.
     pub quota: bool,
     /// The disk of this member, of the leader, or of half of the voters is full.
     pub disk: bool,
@@ -140,7 +139,7 @@ impl Alarms {
         self.memory || self.disk
     }
 
-    /// Encodes the alarms for peers.
+    /// Encodes the alarms for peers. The first byte is 1 for the memory alarm, or 2 if a quota is its cause.
     pub(super) fn to_bytes(self) -> [u8; 2] {
         [u8::from(self.memory) + u8::from(self.quota), self.disk.into()]
     }
@@ -150,7 +149,7 @@ impl Alarms {
     }
 }
 
-/// The stage of a start or a catch-up.
+/// The progress of a server that is loading its data or catching up with the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CatchUp {
     /// This many bytes of the leader's snapshot have arrived.

@@ -1,85 +1,83 @@
-//! Names the reasons why a server has no cluster yet. `advice.rs` has their texts.
+//! Defines the reasons why a server has no cluster yet. `advice.rs` has the texts that the operator sees.
 
-/// The reason why a server has no cluster, or none of its data. Each variant states its remedy.
+/// The reason why a server has no cluster yet, or has not received its cluster's data. Each variant's doc also states the remedy.
 #[derive(Clone, Debug, PartialEq, Eq, strum::EnumIter)]
 pub enum Waiting {
-    /// Its seeds belong to several clusters. Name only members of one.
+    /// The seeds belong to several clusters. List only members of one.
     SeveralClusters,
-    /// A cluster contacts it that none of its seeds belongs to. Correct the addresses, or stop that cluster.
+    /// The server is contacted by a cluster to which none of its seeds belongs. Correct the addresses, or stop that cluster.
     Uninvited,
-    /// The cluster of the seed with this name does not expect it. Add it there, or remove that seed.
+    /// The cluster of the named seed does not expect this server. Add the server to that cluster, or remove that seed.
     Unlisted(String),
-    /// It has no seeds, and listens for a cluster that lists it. Wait.
+    /// The server has no seeds. Before it bootstraps, it waits to see whether a cluster that lists its address contacts it. No action is needed.
     Listening,
-    /// It has no seeds, and the member with this name has listed it. Start the others, or stop all and restart it.
+    /// The server has no seeds, and the named member's cluster has listed it as a member. Start the other members, or stop them all and restart this server.
     Awaited(String),
-    /// It has no seeds, and is a seed of the member with this name. Give it a seed, or set `confirm-joins`.
+    /// The server has no seeds, but is itself a seed of the named member. Give it a seed to join, or set `confirm-joins` to create a separate cluster.
     AskedFor(String),
-    /// The seed with this name has another `cluster-name`. Correct that, or the seeds.
+    /// The named seed has another `cluster-name`. Correct that setting, or the seeds.
     OtherName(String),
-    /// It has entered the cluster of the member with this name, which has no leader. Start the others, or force one.
+    /// The server has entered the named member's cluster, which has no leader. Start the other members, or force a recovery.
     Leaderless(String),
-    /// It has entered the cluster of the member with this name, which has the most members. Remove one.
+    /// The server has entered the named member's cluster, which has the maximum number of members. Remove one.
     ClusterFull(String),
-    /// It has entered the cluster of the member with this name, and no leader has contacted it. See the leader's log.
+    /// The server has entered the named member's cluster, but no leader has contacted it. The leader's log has the reason.
     Unadmitted(String),
-    /// It has entered a cluster with access control, whose leader expects no server at this address. Add it there.
+    /// The server has entered a cluster with access control, whose leader expects no server at this address. Add the address as a member.
     Unexpected(String),
-    /// It has entered a cluster, and no seed answers with its data. Start the members, or restore a backup.
+    /// The server has entered a cluster, but no seed that has the cluster's data responds. Start the members, or restore a backup.
     DataAway,
-    /// It is a non-voter, and none of its seeds has a cluster. Start the voters.
+    /// The server is a non-voter, and none of its seeds has a cluster. Start the voters.
     NonVoter,
-    /// Its data directory has belonged to a cluster. Start a member that is its seed, or empty the directory.
+    /// The data directory has belonged to a cluster, so it must not bootstrap another. Start a member that is among the seeds, or empty the directory.
     FormerMember,
-    /// Its data directory contains that of an etcd, as this text says. Use the inner directory, or rename it.
+    /// The data directory contains an etcd data directory, as the text describes. Use the inner directory, or rename it.
     BesideEtcd(String),
-    /// Its data directory has the files of the Go program, as this text says. Move them away.
+    /// The data directory has the files of the Go program (`docs/go-program.md`), as the text describes. Move them away.
     BesideGoProgram(String),
-    /// It was started to join a cluster, and its flags have lost that since. Give them again, or state that it is new.
+    /// An earlier start was configured to join a cluster, but the current flags no longer are. Pass those flags again, or state that the cluster is new.
     ToldToJoin,
-    /// Its settings let it found no cluster. Start a member that is its seed, or change the settings.
+    /// The settings do not allow the server to bootstrap a cluster. Start a member that is among the seeds, or change the settings.
     NoBootstrap,
-    /// Too few founders answer it. Start the others, with directories that have not belonged to a cluster.
+    /// Too few initial members respond. Start the others, with data directories that have not belonged to a cluster.
     TooFew {
-        /// The founders that answer, including this server.
+        /// The number of initial members that respond, including this server.
         found: usize,
-        /// The least number of founders.
+        /// The number of initial members that bootstrapping needs.
         needed: usize,
     },
-    /// A seed does not resolve, does not answer, or may not found a cluster. Start it, or remove it from the seeds.
+    /// A seed does not resolve, does not respond, or must not bootstrap a cluster. Start it, or remove it from the seeds.
     SilentSeeds,
-    /// It has `bootstrap`, and these seeds do not answer. Start them, or remove them from the seeds.
+    /// The server has `bootstrap` set, but these seeds do not respond, and may have the data. Start them, or remove them from the seeds.
     AbsentSeeds(Vec<String>),
-    /// It has `bootstrap`, and so has the seed with this name, which goes first. See the reason of that server.
+    /// Both this server and the named seed have `bootstrap` set, and the seed takes precedence. See the status of that server.
     OtherFounder(String),
-    /// Several founders have this name. Give each its own.
+    /// Several initial members have this name. Give each a unique name.
     Namesakes(String),
-    /// The servers with these names may have founded a cluster with it. Start them, or empty the directories of
-    /// all founders.
+    /// The named servers may already have bootstrapped a cluster with this one. Start them, or empty the data directories of all initial members.
     AbsentFounders(Vec<String>),
-    /// It is empty, and the server with this name is restored. See the reason of that server.
+    /// This server is empty, and the named server has restored a backup. See the status of that server.
     BesideRestored(String),
-    /// It is restored, and the server with this name has another backup. Restore the same one on both, or stop one.
+    /// This server and the named server have restored different backups. Restore the same one on both, or stop one server.
     OtherBackup(String),
-    /// It is restored, and the server with this name was restored for other members. Give both the same list.
+    /// This server and the named server were restored with different member lists. Give both the same list.
     OtherList(String),
-    /// It is restored, and the cluster of the server with this name has begun with the same backup and with this
-    /// server's name. Restore or empty its members too, or empty this server's directory.
+    /// This server is restored, but the named server's cluster comes from an earlier restore of the same backup, which included this server's name. Restore or empty that cluster's members too, or empty this server's directory.
     RestoredAgain(String),
-    /// It is restored, and lacks a majority. Start the other members, empty or with the same backup.
+    /// This server is restored, and lacks a majority. Start the other members, empty or with the same backup.
     RestoredMinority {
-        /// The members that answer, including this server.
+        /// The number of members that respond, including this server.
         found: usize,
-        /// The least number of members.
+        /// The number of members that make a majority.
         needed: usize,
     },
-    /// It has the data of a frozen etcd, and too few members have the same. Start the others, or freeze etcd again.
+    /// This server has the data of an etcd that was frozen for a migration, and too few members have the same data. Start the others, or freeze etcd again.
     FrozenMinority {
-        /// The members that answer with that data, including this server.
+        /// The number of members that respond with the same data, including this server.
         found: usize,
-        /// The least number of members.
+        /// The number of members that the migration needs.
         needed: usize,
     },
-    /// Enough servers answer, and no ballot has succeeded yet. Wait, or look for a disk that hangs.
+    /// Enough servers respond, but no Paxos ballot on the new cluster has succeeded yet. Wait, or look for a hung disk.
     Ballot,
 }

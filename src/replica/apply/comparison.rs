@@ -1,19 +1,14 @@
-//! Compares the stores of the members from time to time.
+//! Detects diverged replicas: the leader periodically compares the hashes of the members' stores.
 //!
 //! ```text
-//!   leader ── AskHash(its last index) ──> each member: applies up to there, opens a view
-//!          <── Hash ───────────────────── hashes it, a page at a time
-//!          ── Verdict ──────────────────> a member that differs from a majority stops and heals
+//!   leader ── HashRequest(last index) ──> each member: applies up to that index, opens a view
+//!          <── Hash ───────────────────── and hashes it, a page at a time
+//!          ── HashOutcome ──────────────> a member that differs from a majority stops and heals
 //! ```
 //!
-//! The question precedes all later entries on the link, so no member has applied past its index,
-//! and a comparison writes nothing to the log.
+//! The request precedes all later entries on the link, so no member has applied past its index. A comparison therefore needs no entry in the log.
 //!
-//! If stores differ and no hash has a majority of the voters, all members raise the alarm `CORRUPT`
-//! and keep their data. The leader repeats the comparison until a majority agrees. A member that
-//! finds a wrong checksum in its own store (`store/integrity.rs`) raises the alarm at once, and has
-//! no hash. While it is unknown which store is right, the leader sends no snapshot: a copy of its
-//! store would count as a second opinion.
+//! If stores differ and no hash has a majority of the voters, all members raise the alarm `CORRUPT` and keep their data. The leader repeats the comparison until a majority agrees. A member that finds a wrong checksum in its own store (`store/integrity.rs`) raises the alarm at once, and reports no hash. While it is unknown which store is correct, the leader sends no snapshot: a copy of its possibly wrong store would count as a second vote for its hash.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,36 +22,36 @@ use crate::replica::requests::Requests;
 use crate::store::{StateHash, View};
 use crate::types::{Corruption, HashVerdict, Index, NodeId, StoreHash};
 
-/// The payload of one page of the view. Hashing it takes some tenths of a millisecond.
+/// The amount of the store that is hashed in one step. That takes a few tenths of a millisecond.
 const PAGE_BYTES: usize = 128 << 10;
 /// The pause after each page.
 const PAGE_PAUSE_MS: u64 = 2;
-/// The time for which the leader waits for the hashes of an empty store.
+/// The base time for which the leader waits for the members' hashes. It grows with the size of the store.
 const ANSWER_MS: u64 = 15_000;
-/// The pause before the leader repeats a comparison that has left an alarm or a suspect.
+/// The base pause before the leader repeats a comparison that has left an alarm or a diverged member.
 const REPEAT_MS: u64 = 2_000;
-/// Both times grow by a millisecond for this much memory of the store. Hashing is several times
-/// faster.
+/// `ANSWER_MS` and `REPEAT_MS` each grow by a millisecond per this many bytes of the store. Actual hashing is several times faster.
 const BYTES_PER_MS: usize = 8 << 10;
 /// The time for which the agreement of a majority counts as recent.
 const RECENT_MS: u64 = 30_000;
-/// The interval at which the leader repeats an open question, and a member reports its damage.
+/// The interval at which the leader resends an unanswered hash request, and a follower resends the report that its store is corrupt.
 const REPORT_MS: u64 = 1_000;
 
-/// The state of the comparisons.
+/// The state of this server in hash comparisons, as a member and as the leader.
 #[derive(Debug, Default)]
 pub(super) struct Comparison {
-    /// The leader that waits for a hash at an index that this member has not applied.
+    /// The leader that has requested a hash, and the index that this member must apply before it can compute it.
     asked: Option<(NodeId, Index)>,
     hashing: Option<Hashing>,
-    /// The last answer of this member.
+    /// The last hash that this member sent. It is cleared when the leader's outcome arrives.
     answered: Option<StoreHash>,
-    /// The time of the last question, or of the start.
+    /// The time of the last hash request, or of the start of the process.
     asked_ms: u64,
-    /// The alarm of the last verdict.
+    /// The alarm in the last comparison outcome.
     alarm: Corruption,
     /// The value of [`Applier::is_corrupt`] that was logged last.
     is_logged: bool,
+    /// The earliest time at which this follower reports its corrupt store to the leader again.
     report_at_ms: u64,
 
     /// The comparison that this leader runs.
@@ -65,14 +60,15 @@ pub(super) struct Comparison {
     repeat_at_ms: u64,
     /// The time at which this leader last saw a majority agree.
     agreed_ms: Option<u64>,
-    /// A server that wants to heal waits for that.
+    /// Set if a comparison should start now, because a server that wants to heal waits for a majority to agree.
     is_wanted: bool,
-    /// The members that differed. They may return from a restart with the same damage.
+    /// The members whose stores differed or were corrupt. They may return from a restart with the same corruption, so they are compared again.
     suspects: BTreeSet<NodeId>,
-    /// The chunks of snapshots that wait for the end of the alarm.
+    /// The requests for snapshot chunks that are held back while the stores are in dispute, by follower.
     held: BTreeMap<NodeId, SnapshotRead>,
 }
 
+/// A hash of this server's store that is being computed, page by page.
 #[derive(Debug)]
 struct Hashing {
     leader: NodeId,
@@ -82,6 +78,7 @@ struct Hashing {
     continue_at_ms: u64,
 }
 
+/// A comparison for which this leader is collecting the members' hashes.
 #[derive(Debug)]
 struct Round {
     index: Index,
@@ -96,7 +93,7 @@ impl Comparison {
         Comparison { asked_ms: now_ms, ..Comparison::default() }
     }
 
-    /// Returns the time of the next page.
+    /// Returns the time at which the next page is to be hashed, or `u64::MAX` if no hash is in progress.
     pub(super) fn deadline_ms(&self) -> u64 {
         self.hashing.as_ref().map_or(u64::MAX, |hashing| hashing.continue_at_ms)
     }
@@ -113,12 +110,12 @@ impl<R> Applier<R> {
         self.comparison.agreed_ms.is_some_and(|at_ms| now_ms < at_ms + RECENT_MS)
     }
 
-    /// Asks for a comparison, unless one is under way.
+    /// Makes a comparison due at once, unless one is in progress.
     pub(crate) fn want_comparison(&mut self) {
         self.comparison.is_wanted |= self.comparison.round.is_none();
     }
 
-    /// Returns the request for a chunk of a snapshot, unless it must wait for the end of the alarm.
+    /// Returns the request for a snapshot chunk if it may be served now. While the stores are in dispute, holds the request back and returns `None`.
     pub(crate) fn admit_chunk(&mut self, request: SnapshotRead) -> Option<SnapshotRead> {
         if self.comparison.alarm != Corruption::Disputed {
             return Some(request);
@@ -127,8 +124,7 @@ impl<R> Applier<R> {
         None
     }
 
-    /// Reports a change of the alarm. The leader begins or ends a comparison if that is due.
-    /// Returns the verdict that it has sent to the others.
+    /// Drives hash comparisons, and logs a change of the alarm. The leader begins or ends a round if that is due. Returns the outcome if a round has just ended; it has been sent to the other members.
     pub(crate) fn compare_stores(
         &mut self,
         requests: &Requests<R>,
@@ -140,6 +136,7 @@ impl<R> Applier<R> {
             let own = self.store.is_damaged().then_some(Integrity::MemoryDamaged);
             cx.output.integrity(own.unwrap_or(Integrity::Alarm(self.comparison.alarm)));
         }
+
         self.hash_if_applied(requests, cx);
         if !cx.leadership.is_local() {
             self.comparison.round = None;
@@ -157,7 +154,7 @@ impl<R> Applier<R> {
             if round.waiting.is_empty() || now_ms >= round.until_ms {
                 return self.end_round(cx, now_ms);
             } else if now_ms >= round.ask_at_ms {
-                // A new link may have lost the question or the answer.
+                // A reconnect may have lost the request or the response.
                 round.ask_at_ms = now_ms + REPORT_MS;
                 let index = round.index;
                 let me = cx.leadership.local;
@@ -185,6 +182,7 @@ impl<R> Applier<R> {
         self.comparison.suspects.retain(|id| members.contains_key(id));
         let others: Vec<_> =
             members.keys().copied().filter(|id| cx.peers.is_connected(*id)).collect();
+
         self.comparison.is_wanted = false;
         self.comparison.round = Some(Round {
             index,
@@ -193,15 +191,17 @@ impl<R> Applier<R> {
             ask_at_ms: now_ms + REPORT_MS,
             until_ms: now_ms + ANSWER_MS + self.hashing_allowance_ms(),
         });
+
         others.into_iter().for_each(|to| cx.output.send(to, PeerMessage::AskHash(index.0)));
         self.hash_asked(cx.leadership.local, index, requests, cx, now_ms);
     }
 
+    /// Returns a generous estimate of the time that hashing the whole store takes.
     fn hashing_allowance_ms(&self) -> u64 {
         (self.store.present_bytes() / BYTES_PER_MS) as u64
     }
 
-    /// Handles the leader's question for the hash at `index`.
+    /// Handles the leader's request for the hash of the store at `index`.
     pub(crate) fn hash_asked(
         &mut self,
         leader: NodeId,
@@ -215,10 +215,12 @@ impl<R> Applier<R> {
         if is_begun || cx.raft.leadership().1 != Some(leader) {
             return;
         }
-        // The verdict clears the answer, so this question is a repeated one.
+
+        // The outcome of a round clears the stored response. If one is still stored for this index, the leader has resent its request, and gets the same response.
         if let Some(answer) = answered.filter(|answer| answer.index == index.0) {
             return self.answer_hash(leader, index, answer.hash.map(StateHash), cx);
         }
+
         if let Some(earlier) = self.comparison.hashing.take() {
             self.store.close(&earlier.view);
         }
@@ -227,15 +229,16 @@ impl<R> Applier<R> {
         self.hash_if_applied(requests, cx);
     }
 
-    /// Begins the hash that the leader asked for, once its index is applied.
+    /// Starts to compute the hash that the leader has requested, once the requested index is applied.
     pub(super) fn hash_if_applied(&mut self, requests: &Requests<R>, cx: &mut Context<'_, R>) {
         let Some((leader, index)) = self.comparison.asked else { return };
-        // The leader does not wait for a member that may need a snapshot first.
+        // A member that cannot hash responds at once without a hash. It may need a snapshot first, and the leader should not wait for that.
         let can_hash =
             requests.has_caught_up(cx.raft) && self.store.is_ordered() && !self.store.is_damaged();
         if can_hash && self.applied.index < index {
             return;
         }
+
         self.comparison.asked = None;
         if can_hash && self.applied.index == index && !self.is_within_entry() {
             let hash = StateHash(self.store.revision().0);
@@ -251,9 +254,12 @@ impl<R> Applier<R> {
     pub(crate) fn continue_hashing(&mut self, cx: &mut Context<'_, R>, now_ms: u64) {
         let is_due = |hashing: &mut Hashing| now_ms >= hashing.continue_at_ms;
         let Some(mut hashing) = self.comparison.hashing.take_if(is_due) else { return };
+
+        // A page that is missing or fails its checksums ends the job without a hash.
         let page = self.store.next_page(&mut hashing.view, PAGE_BYTES);
         let page = page.filter(|page| self.store.verify(page));
         let hash = page.as_ref().map(|page| hashing.hash.plus(page.state_hash()));
+
         match hash.filter(|_| page.is_some_and(|page| !page.is_last)) {
             Some(hash) => {
                 let continue_at_ms = now_ms + PAGE_PAUSE_MS;
@@ -266,6 +272,7 @@ impl<R> Applier<R> {
         }
     }
 
+    /// Sends this member's hash to the leader, which may be this server. `None` means that the store could not be hashed at `index`.
     fn answer_hash(
         &mut self,
         leader: NodeId,
@@ -283,7 +290,7 @@ impl<R> Applier<R> {
         }
     }
 
-    /// Handles the hash of a member, or its report of damage.
+    /// Handles the hash of a member, or its report that its store is corrupt.
     pub(crate) fn hash_received(&mut self, from: NodeId, answer: StoreHash, cx: &Context<'_, R>) {
         if answer.is_damaged && cx.raft.configuration().contains(from) {
             self.comparison.suspects.insert(from);
@@ -296,14 +303,17 @@ impl<R> Applier<R> {
         }
     }
 
-    /// Judges the answers, and tells the other members the result.
+    /// Evaluates the hashes of the round, and sends the outcome to the other members.
     fn end_round(&mut self, cx: &mut Context<'_, R>, now_ms: u64) -> Option<HashVerdict> {
         let Round { index, answers, .. } = self.comparison.round.take()?;
+
         let hashes: BTreeSet<u64> = answers.values().filter_map(|answer| answer.hash).collect();
         let agreed = hashes.iter().copied().find(|hash| {
             let agrees = |id| answers.get(&id).is_some_and(|it| it.hash == Some(*hash));
             cx.raft.is_majority(agrees)
         });
+
+        // A round without a majority and without conflicting hashes proves nothing, so an existing alarm stays.
         let alarm = match agreed {
             Some(_) => Corruption::None,
             None if hashes.len() > 1 => Corruption::Disputed,
@@ -312,10 +322,12 @@ impl<R> Applier<R> {
             None => Corruption::None,
         };
         let verdict = HashVerdict { index: index.0, agreed, alarm: alarm.into() };
+
         if agreed.is_some() {
             self.comparison.agreed_ms = Some(now_ms);
             cx.output.integrity(Integrity::Agreed(index));
         }
+
         for (id, answer) in answers {
             if differs(answer, verdict) {
                 self.comparison.suspects.insert(id);
@@ -324,16 +336,18 @@ impl<R> Applier<R> {
                 self.comparison.suspects.remove(&id);
             }
         }
+
         if alarm != Corruption::None || !self.comparison.suspects.is_empty() {
             self.comparison.repeat_at_ms = now_ms + REPEAT_MS + self.hashing_allowance_ms();
         }
+
         for to in cx.peers.connected().filter(|id| cx.raft.configuration().contains(*id)) {
             cx.output.send(to, PeerMessage::Verdict(verdict));
         }
         Some(verdict)
     }
 
-    /// Adopts the alarm of the leader's verdict. Returns the requests for chunks that were held back.
+    /// Adopts the alarm in the leader's outcome. Returns the requests for snapshot chunks that were held back.
     pub(crate) fn adopt_alarm(
         &mut self,
         verdict: HashVerdict,
@@ -342,7 +356,7 @@ impl<R> Applier<R> {
         std::mem::take(&mut self.comparison.held).into_values()
     }
 
-    /// Stops this server if the verdict shows that its store differs from that of a majority.
+    /// Stops this server if the outcome shows that its store differs from that of a majority.
     pub(crate) fn check_own_hash(&mut self, verdict: HashVerdict, output: &mut Output<R>) {
         if self.comparison.answered.take().is_some_and(|answer| differs(answer, verdict)) {
             output.push(Action::Differs(Index(verdict.index)));
@@ -350,7 +364,7 @@ impl<R> Applier<R> {
     }
 }
 
-/// Returns whether a majority has agreed on another store than that of `answer`.
+/// Returns whether a majority has agreed on a hash, and the responding member has another hash or a corrupt store.
 fn differs(answer: StoreHash, verdict: HashVerdict) -> bool {
     let Some(agreed) = verdict.agreed.filter(|_| answer.index == verdict.index) else {
         return false;

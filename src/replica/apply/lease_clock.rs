@@ -1,4 +1,4 @@
-//! Measures the time by which leases expire. The leader logs it as ticks (`store/lease.rs`).
+//! Measures the passage of time for lease expiry. The leader writes the elapsed time to the log as *ticks*, and leases expire when a tick is applied (`store/lease.rs`).
 //!
 //! Every member measures the time since it applied the last tick, so a new leader continues where the
 //! old one stopped. The clock never runs faster than real time. It stops while clients cannot renew:
@@ -12,26 +12,27 @@ use crate::replica::context::Context;
 use crate::replica::requests::Requests;
 use crate::types::{Command, EntryBuilder, EntryKind, Lease, LeaseCommand, Term};
 
-/// The longest wait of a renewal for its tick. A lease may live this much longer than its TTL.
+/// The longest time that a renewal waits for the tick from which its TTL counts. A lease may live this much longer than its TTL.
 const RENEWAL_TICK_MS: u64 = 200;
-/// The longest interval between ticks while there are leases. A restart of all members loses it.
+/// The longest interval between ticks while there are leases. A restart of all members loses the time since the last tick.
 const CHECKPOINT_MS: u64 = 5_000;
-/// A longer interval between two readings is a pause of the process or a jump of its clock.
+/// The most that one reading advances the lease clock. A longer interval is a pause of the process or a clock jump, and must not expire leases.
 const MAX_STEP_MS: u64 = 500;
-/// The least time for which a new leader expires no lease, so that the old one's clients can reconnect.
+/// The least time for which a new leader expires no lease, so that the clients of the previous leader can reconnect.
 const GRACE_MS: u64 = 2_000;
 
+/// Measures the time since the last applied tick.
 #[derive(Debug, Default)]
 pub(super) struct LeaseClock {
     /// The time of the last reading.
     read_at_ms: u64,
-    /// The lease time of the store then.
+    /// The store's lease time (the sum of all applied ticks) at the last reading.
     logged_ms: u64,
-    /// The time that has passed since the tick that set `logged_ms`, or less.
+    /// A lower bound on the time that has passed since the tick that set `logged_ms`.
     elapsed_ms: u64,
     /// The term in which this member proposed a tick that it has not applied.
     proposed_in: Option<Term>,
-    /// The number of ids that this process has chosen.
+    /// The number of lease and claim ids that this process has generated.
     chosen_ids: u64,
 }
 
@@ -50,7 +51,7 @@ impl<R> Applier<R> {
         left_ms.unwrap_or(lease.ttl_s.saturating_mul(1000)).saturating_sub(1)
     }
 
-    /// Reads the clock. The leader proposes a tick if one is due, and the logs have room for it.
+    /// Advances the lease clock. The leader proposes a tick if one is due and the logs have space for it.
     pub(crate) fn tick_leases(
         &mut self,
         has_room: bool,
@@ -60,16 +61,17 @@ impl<R> Applier<R> {
     ) {
         let (term, leader) = cx.raft.leadership();
         self.lease_clock.read(self.store.lease_time_ms(), leader.map(|_| term), now_ms);
-        // A new leader first applies the ticks of earlier ones.
+
+        // A new leader must first apply the ticks of earlier leaders, or it would log the same time twice.
         let is_next = self.applied.term == term && self.lease_clock.proposed_in.is_none();
         if is_next
             && cx.raft.accepts_proposals()
             && self.is_tick_due(cx, now_ms)
             && has_room
-            // No lease expires while its renewal waits here.
+            // Queued renewals enter the log before the tick, so that no lease expires while its renewal waits here.
             && requests.propose_renewals(true, cx, now_ms)
         {
-            // The tick skips the queue: a renewal that overtook it there would start too early.
+            // The tick is proposed directly. In the write queue, a later renewal could overtake it, and that lease would be charged for time before its renewal.
             let tick = Command::Lease(LeaseCommand::Tick(self.lease_clock.elapsed_ms));
             let mut entry = EntryBuilder::new(EntryKind::Commands, tick.len_bytes());
             entry.push(&tick);
@@ -77,31 +79,34 @@ impl<R> Applier<R> {
         }
     }
 
+    /// Returns whether a lease has expired, a renewal waits for its tick, or a checkpoint is due.
     fn is_tick_due(&self, cx: &Context<'_, R>, now_ms: u64) -> bool {
         let ends = [self.store.lease_ids().next(), self.store.lease_ids().next_back()];
         let [Some(first), Some(last)] = ends.map(|id| self.store.lease(id?)) else { return false };
         let elapsed_ms = self.lease_clock.elapsed_ms;
+
         if let Some(left_ms) = first.left_ms.filter(|left_ms| *left_ms <= elapsed_ms) {
             let grace_ms = GRACE_MS.max(2 * cx.raft.timing().settle_ms());
             return left_ms < elapsed_ms && now_ms >= cx.leadership.since_ms + grace_ms;
         }
+
         elapsed_ms >= if last.left_ms.is_none() { RENEWAL_TICK_MS } else { CHECKPOINT_MS }
     }
 }
 
 impl LeaseClock {
-    /// Adds the time since the last reading. `led_term` is the term, if it has a leader.
+    /// Adds the time since the last reading. `led_term` is the current term, or `None` if it has no known leader, in which case the clock stands still.
     fn read(&mut self, logged_ms: u64, led_term: Option<Term>, now_ms: u64) {
         let step_ms = now_ms.saturating_sub(std::mem::replace(&mut self.read_at_ms, now_ms));
         if led_term.is_some() {
             self.elapsed_ms =
                 (self.elapsed_ms + step_ms.min(MAX_STEP_MS)).min(CHECKPOINT_MS + MAX_STEP_MS);
         }
+
         self.proposed_in.take_if(|term| Some(*term) != led_term);
         let ticked_ms = logged_ms - std::mem::replace(&mut self.logged_ms, logged_ms);
         if ticked_ms > 0 {
-            // Only the member that measured a tick knows how long ago that was. The answers to the
-            // renewals before it were as late as the tick, and a client may wait for each answer.
+            // A tick was applied. Only the member that proposed it can tell how much time has passed since; other members restart from zero. The proposer counts at most `MAX_STEP_MS` of that time: the responses to earlier renewals were delayed as much as the tick, and a client may wait for each response before it renews again.
             let own = self.proposed_in.take();
             self.elapsed_ms =
                 own.map_or(0, |_| self.elapsed_ms.saturating_sub(ticked_ms).min(MAX_STEP_MS));

@@ -1,11 +1,10 @@
-//! Lets a recovering store do without the order of its keys, and builds that in steps before the first read.
+//! Speeds up recovery by deferring the store's sorted key index. Keys are inserted unsorted, and the index is built in steps before the first read.
 //!
 //! ```text
 //!   load the snapshot ──> apply the log ──> sort, within the budget of apply ──> caught up
 //! ```
 //!
-//! The store decides whether a sort is cheaper than its inserts. It needs to know how many new keys are yet to
-//! come: a snapshot announces its keys, and the rest of the log is taken to be like its applied part.
+//! The store decides whether one sort at the end is cheaper than sorted inserts. For that it needs an estimate of the keys still to come. A snapshot states its number of keys, and the rest of the log is assumed to add keys at the same rate as its applied part.
 
 use super::Applier;
 use crate::replica::action::Action;
@@ -13,11 +12,11 @@ use crate::replica::config::Config;
 use crate::replica::output::Output;
 use crate::types::Index;
 
-/// The snapshot from which the store grows.
+/// The snapshot from which the store was loaded. It is the baseline for estimating how many keys are still to come.
 #[derive(Debug, Default)]
 pub(super) struct Growth {
     index: Index,
-    /// The number of its keys, or 0 if it does not tell.
+    /// The number of keys in the snapshot, or 0 if its header does not state it.
     keys: usize,
 }
 
@@ -28,12 +27,12 @@ impl Growth {
 }
 
 impl<R> Applier<R> {
-    /// Tells the store how many keys of the snapshot are left to load.
+    /// Passes the number of snapshot keys that are left to load to the store, which may then defer sorting.
     pub(super) fn expect_snapshot_keys(&mut self, config: &Config, output: &mut Output<R>) {
         self.expect_keys(self.growth.keys.saturating_sub(self.store.len()), config, output);
     }
 
-    /// Tells the store how many keys the log up to entry `last` will probably add. The store has no reader yet.
+    /// Estimates how many keys the log up to entry `last` will add, so that the store may defer sorting. The store must not be serving reads yet.
     pub(crate) fn expect_logged_keys(
         &mut self,
         last: Index,
@@ -47,18 +46,18 @@ impl<R> Applier<R> {
     }
 
     fn expect_keys(&mut self, coming: usize, config: &Config, output: &mut Output<R>) {
-        // A sort is not worth its steps for the inserts of one budget.
+        // Deferring does not pay off for fewer inserts than fit into one apply budget.
         if let Some(order) = self.store.defer_order(coming, config.tuning.apply_work as usize) {
             output.push(Action::Free(Box::new(order)));
         }
     }
 
-    /// Begins to build the order, if the store lacks it. Apply waits until that is done.
+    /// Starts to build the sorted key index, if the store has deferred it. Apply waits until the sort is done.
     pub(crate) fn need_order(&mut self) {
         self.store.need_order();
     }
 
-    /// Continues to build the order, as far as the `budget` of this millisecond goes.
+    /// Continues to build the sorted key index, within the work `budget` of this millisecond.
     pub(crate) fn continue_sorting(&mut self, budget: u64, now_ms: u64) {
         self.backlog.renew(budget, now_ms);
         if self.store.is_sorting() && self.backlog.left > 0 {

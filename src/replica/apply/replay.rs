@@ -1,13 +1,11 @@
-//! Keeps a start within a memory limit that is lower than the one under which the data was written.
+//! Lets a server start with a lower memory limit than its data was written under, by dropping old history while it replays its log.
 //!
 //! ```text
-//!   load and replay ── the history outgrows its room ──> survey the rest of the log for reads of the past
-//!                   ──> go on, and drop the oldest history ──> log that compaction ──> serve, take a snapshot
+//!   load and replay ── the history exceeds its limit ──> scan the rest of the log for reads of old revisions
+//!                   ──> continue, dropping the oldest history ──> log that compaction ──> serve, take a snapshot
 //! ```
 //!
-//! Only a sole voter can do so, because it knows that its compaction will be the next command. Until that
-//! is applied, its store is ahead of its log: it starts no request, changes no member, and takes no snapshot.
-//! Any other member loads all, and warns.
+//! Only a sole voter can do this, because only it can be sure that its compaction will be the next command in the log. Until that command is applied, the store is ahead of the log, so the server starts no request, changes no member, and takes no snapshot. Any other member loads all its data, and logs a warning.
 
 use super::Applier;
 use crate::raft::Raft;
@@ -18,33 +16,34 @@ use crate::replica::context::Context;
 use crate::store::PastReads;
 use crate::types::{Command, Entry, EntryBuilder, EntryKind, Index};
 
-/// The start of a sole voter.
+/// The state of a sole voter's log replay at startup, during which it may drop history to fit its memory limit.
 #[derive(Debug)]
 pub(super) struct Replay {
-    /// The entry with which it ends.
+    /// The replay ends when the entry at this index is applied.
     last: Index,
     stage: Stage,
+    /// The old revisions that the remaining entries read. Their history must not be dropped.
     reads: PastReads,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
-    /// The history has had room so far.
+    /// The history has fit into memory so far.
     Fitting,
-    /// The log is being read, while the store waits.
+    /// The rest of the log is being scanned for reads of old revisions. Loading and apply wait.
     Surveying,
-    /// `reads` is complete.
+    /// The scan is done, so `reads` is complete.
     Surveyed,
-    /// The store has a compaction that the log lacks.
+    /// History was dropped, but that compaction is not in the log yet.
     Dropped,
-    /// That compaction is the entry `last`.
+    /// The compaction was proposed, as the entry at index `last`.
     Logged,
 }
 
 impl<R> Applier<R> {
-    /// Allows the store to drop history until it has the recovered log, if this server is the only voter.
+    /// Allows the store to drop history until the recovered log is applied, if this server is the only voter.
     pub(crate) fn begin_replay(&mut self, raft: &Raft, config: &Config) {
-        // Restored copies compare their stores.
+        // Restored servers compare the hashes of their stores, so they must keep all history.
         if raft.is_sole_voter() && config.start.restored.is_none() {
             let last = raft.outline().last.index;
             let reads = PastReads::default();
@@ -52,23 +51,22 @@ impl<R> Applier<R> {
         }
     }
 
-    /// Returns whether requests, snapshots and changes of the members must wait for the end of that.
+    /// Returns whether the startup replay is in progress. Requests, snapshots and membership changes wait for its end.
     pub(crate) fn is_replaying(&self) -> bool {
         self.replay.is_some()
     }
 
-    /// Returns whether loading and apply must wait for the survey.
+    /// Returns whether the log is being scanned for reads of old revisions. Loading and apply must wait for the scan.
     pub(crate) fn is_surveying(&self) -> bool {
         self.replay.as_ref().is_some_and(|it| it.stage == Stage::Surveying)
     }
 
-    /// Returns whether the store lacks history that the applied entries would have left.
+    /// Returns whether the store has dropped history for which no compaction entry is applied yet.
     pub(super) fn is_ahead_of_log(&self) -> bool {
         self.replay.as_ref().is_some_and(|it| matches!(it.stage, Stage::Dropped | Stage::Logged))
     }
 
-    /// Checks the size of the store after a piece of a snapshot or a whole entry. Returns the first entry to
-    /// read for a survey, if one begins.
+    /// Drops history if it exceeds its memory limit during a replay, and warns once if the store is still too large. Call it after each snapshot chunk and each whole entry. If the rest of the log must be scanned first, returns the index at which that scan starts.
     pub(crate) fn fit_history(
         &mut self,
         capacity: &Capacity,
@@ -76,6 +74,7 @@ impl<R> Applier<R> {
     ) -> Option<Index> {
         let max_memory_bytes = cx.config.max_memory_bytes;
         let applied = self.applied.index;
+
         if let Some(replay) = self.replay.as_mut().filter(|it| it.stage != Stage::Logged)
             && let room_bytes = capacity.history_room_bytes(&self.store, max_memory_bytes)
             && self.store.readable_history_bytes() > room_bytes
@@ -87,6 +86,7 @@ impl<R> Applier<R> {
                 replay.stage = Stage::Dropped;
             }
         }
+
         if !self.is_oversized && self.store.memory_bytes() > max_memory_bytes {
             let key_bytes = self.store.present_bytes();
             let history_bytes = self.store.readable_history_bytes();
@@ -98,7 +98,7 @@ impl<R> Applier<R> {
         None
     }
 
-    /// Takes the next entries of the survey. Returns the first one that is still to be read.
+    /// Scans the next entries of the log for reads of old revisions. Returns the next index to read, or `None` if the scan is complete.
     pub(crate) fn survey(&mut self, entries: &[Entry]) -> Option<Index> {
         let replay = self.replay.as_mut().expect("a replay outlasts its survey");
         entries.iter().for_each(|entry| replay.reads.push(entry));
@@ -109,7 +109,7 @@ impl<R> Applier<R> {
         (next <= replay.last).then_some(next)
     }
 
-    /// Ends a replay whose last entry is applied, or logs its compaction first.
+    /// Ends the replay once its last entry is applied. If history was dropped, first proposes the matching compaction.
     pub(crate) fn end_replay(&mut self, cx: &mut Context<'_, R>) {
         let Some(replay) = self.replay.as_mut().filter(|it| self.applied.index >= it.last) else {
             return;
@@ -118,6 +118,7 @@ impl<R> Applier<R> {
             self.replay = None;
             return;
         }
+
         let compact = Command::Compact(self.store.compacted());
         let mut entry = EntryBuilder::new(EntryKind::Commands, compact.len_bytes());
         entry.push(&compact);
@@ -129,7 +130,7 @@ impl<R> Applier<R> {
         }
     }
 
-    /// Returns true, once, when an oversized store fits again. The files need a snapshot to follow it.
+    /// Returns true, once, when an oversized store fits into its memory limit again. The caller must then take a snapshot, or the next start would load the oversized data again.
     pub(crate) fn has_shrunk(&mut self, capacity: &Capacity, config: &Config) -> bool {
         let has_shrunk = self.is_oversized
             && self.store.memory_bytes() <= config.max_memory_bytes

@@ -1,18 +1,14 @@
-//! Raises the format of the store, and keeps the way back to the previous release open until then.
+//! Raises the data format of the store after a rolling upgrade. Until then, a rollback to the previous release is possible.
 //!
-//! Every member knows [`Format::AUTOMATIC`], so the leader logs that at once. A new cluster has no release to go back to,
-//! and gets the latest format if all its members know that. Otherwise a later format waits until each member
-//! has said that it knows it, and the upgrade is
-//! finished: at a client's request, or after [`finish_upgrade_after_ms`](crate::replica::startup::MemberSettings::finish_upgrade_after_ms).
+//! Every member supports [`Format::AUTOMATIC`], so the leader logs that format at once. A new cluster has no release to roll back to, and gets the latest format if all its members support it. Otherwise a later format waits until each member has reported support for it, and the upgrade is finalized: at a client's request, or after [`finish_upgrade_after_ms`](crate::replica::startup::MemberSettings::finish_upgrade_after_ms).
 //!
 //! ```text
 //!   client ──> follower ── Poll, PollReply ──> each other member
-//!                 └── Finish ──> leader ── Poll, PollReply ──> each other member
-//!                                  └── logs the upgrade
+//!                 └── Finalize ──> leader ── Poll, PollReply ──> each other member
+//!                                    └── logs the upgrade
 //! ```
 //!
-//! A member names its formats only when it connects, and may have gone back since. The poll shows
-//! that the same process still runs. If a member goes back after its reply, it stops at the entry.
+//! A member reports its latest format only when it connects, and may have been rolled back since. A reply to the poll shows that the same process still runs. A member that is rolled back after its reply stops when it receives the upgrade entry.
 
 use std::collections::BTreeSet;
 
@@ -26,12 +22,12 @@ use crate::replica::requests::Requests;
 use crate::storage::snapshot_format;
 use crate::types::{Command, Entry, Format, NodeId, Revision, Term};
 
-/// The least time for which the replies to a poll count.
+/// The least time for which the replies to a poll stay valid.
 const POLL_MS: u64 = 1_000;
-/// A member that is silent for this long does not run the new release, and the leader counts anew.
+/// A follower that is silent for this long no longer counts as upgraded, which resets the timer for automatic finalization.
 const MAX_SILENCE_MS: u64 = 60_000;
 
-/// The state of an unfinished upgrade.
+/// The state of an upgrade that is not finalized yet.
 #[derive(Debug)]
 pub(super) struct Upgrade {
     prng: Prng,
@@ -42,6 +38,7 @@ pub(super) struct Upgrade {
     proposed: Format,
 }
 
+/// A check that the other members still run the processes that reported the latest format.
 #[derive(Debug)]
 struct Poll {
     number: u64,
@@ -49,16 +46,16 @@ struct Poll {
     replied: BTreeSet<NodeId>,
 }
 
-/// The state of a request to finish the upgrade.
+/// The progress of a request to finalize the upgrade.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Finishing {
     /// These members run an older release.
     Older(Vec<NodeId>),
-    /// These members have not replied yet.
+    /// These members have not replied to the poll yet.
     Silent(Vec<NodeId>),
     /// No leader is known.
     Leaderless,
-    /// The leader was asked, and may log the upgrade.
+    /// The request has been passed to the leader, which may log the upgrade.
     Asked,
     /// The store has the latest format.
     Done,
@@ -76,7 +73,7 @@ impl Upgrade {
 }
 
 impl<R> Applier<R> {
-    /// Takes the next step to finish the upgrade. The caller repeats this for as long as it waits.
+    /// Takes the next step to finalize the upgrade. The caller repeats the call for as long as it waits for the result.
     pub(crate) fn finish_upgrade(
         &mut self,
         requests: &mut Requests<R>,
@@ -87,12 +84,14 @@ impl<R> Applier<R> {
         if self.store.format() >= latest {
             return Finishing::Done;
         }
+
         let is_older = |id: &NodeId| cx.peers.format_of(*id).is_some_and(|it| it < latest);
         let older =
             Vec::from_iter(cx.peers.other_members(cx.raft.configuration()).filter(is_older));
         if !older.is_empty() {
             return Finishing::Older(older);
         }
+
         let silent = self.poll_members(cx, now_ms);
         match cx.leadership.leader {
             _ if !silent.is_empty() => return Finishing::Silent(silent),
@@ -109,7 +108,7 @@ impl<R> Applier<R> {
         Finishing::Asked
     }
 
-    /// Proposes the first format of a new cluster, or raises that of old data.
+    /// Proposes the initial format of a new cluster, or raises the format of old data to [`Format::AUTOMATIC`].
     pub(super) fn raise_old_format(
         &mut self,
         requests: &mut Requests<R>,
@@ -121,7 +120,7 @@ impl<R> Applier<R> {
         let least = members.map(|id| cx.peers.format_of(id)).fold(Some(latest), Ord::min);
         let is_new = self.store.revision() == Revision(0);
 
-        // A member names its formats when it connects, and a founder may be a moment behind the others.
+        // A member reports its latest format when it connects. In a new cluster, wait briefly for initial members that have not connected yet.
         let connects_until_ms = cx.leadership.since_ms + POLL_MS.max(cx.raft.timing().settle_ms());
         if is_new && least.is_none() && now_ms < connects_until_ms {
             return;
@@ -140,7 +139,7 @@ impl<R> Applier<R> {
         self.upgrade.proposed
     }
 
-    /// Finishes the upgrade once all members have run the new release for long enough under this leader.
+    /// Finalizes the upgrade once all members have run the new release for long enough under this leader.
     pub(super) fn finish_upgrade_if_due(
         &mut self,
         requests: &mut Requests<R>,
@@ -161,6 +160,7 @@ impl<R> Applier<R> {
             self.upgrade.counted = None;
             return;
         }
+
         let after_ms = cx.config.settings.finish_upgrade_after_ms;
         let since_ms = match self.upgrade.counted {
             Some((counted_in, since_ms)) if counted_in == term => since_ms,
@@ -169,12 +169,13 @@ impl<R> Applier<R> {
                 self.upgrade.counted.insert((term, now_ms)).1
             }
         };
+
         if after_ms.is_some_and(|after_ms| now_ms - since_ms >= after_ms) {
             self.finish_upgrade(requests, cx, now_ms);
         }
     }
 
-    /// Notes the latest format of a peer that has connected. It may be a new process.
+    /// Handles the latest format of a peer that has just connected. The peer may be a new process of an older release, so its poll reply no longer counts.
     pub(crate) fn format_received(&mut self, peer: NodeId, latest: Format, cx: &Context<'_, R>) {
         self.forget_reply(peer);
         if latest < cx.config.tuning.latest_format && cx.raft.configuration().contains(peer) {
@@ -182,7 +183,7 @@ impl<R> Applier<R> {
         }
     }
 
-    /// Stops counting the reply of a peer whose process may have ended.
+    /// Discards the poll reply of a peer whose process may have ended.
     pub(crate) fn forget_reply(&mut self, peer: NodeId) {
         self.upgrade.poll.iter_mut().for_each(|poll| _ = poll.replied.remove(&peer));
     }
@@ -201,6 +202,7 @@ impl<R> Applier<R> {
             let ends_ms = now_ms + POLL_MS.max(cx.raft.timing().settle_ms());
             Poll { number, ends_ms, replied: BTreeSet::new() }
         });
+
         let silent = cx
             .peers
             .other_members(cx.raft.configuration())
@@ -210,7 +212,7 @@ impl<R> Applier<R> {
         silent
     }
 
-    /// Notes the reply of a member.
+    /// Records the reply of a member, if it belongs to the current poll.
     pub(crate) fn poll_replied(&mut self, from: NodeId, number: u64) {
         if let Some(poll) = self.upgrade.poll.as_mut().filter(|poll| poll.number == number) {
             poll.replied.insert(from);
@@ -218,8 +220,7 @@ impl<R> Applier<R> {
     }
 }
 
-/// Returns whether a message has entries or a snapshot in a format that this server does not know.
-/// Raft must never see it. The server stops if it may come from its leader.
+/// Returns whether a message has entries or a snapshot in a format that this release does not support. The caller must not pass such a message to Raft. If the sender may be the current leader, this also stops the server.
 pub(crate) fn refuses_format<R>(from: NodeId, message: &Message, cx: &mut Context<'_, R>) -> bool {
     let format = match message {
         Message::Append { entries, .. } => entries.iter().filter_map(Entry::upgrade).max(),
@@ -229,6 +230,7 @@ pub(crate) fn refuses_format<R>(from: NodeId, message: &Message, cx: &mut Contex
     let Some(format) = format.filter(|format| *format > cx.config.tuning.latest_format) else {
         return false;
     };
+
     let members = &cx.raft.configuration().members;
     if message.term() >= cx.raft.leadership().0
         && (members.is_empty() || members.contains_key(&from))

@@ -1,12 +1,10 @@
-//! Keeps the store in order: bounds its history, upgrades its format, and frees its memory.
+//! Background maintenance of the store: compacts its history, upgrades its format, and frees its memory.
 //!
 //! The leader logs compactions and upgrades as commands, so all members do them at the same revision.
 //!
-//! History is kept for a [time](crate::replica::startup::HistoryPolicy), unless it exceeds a quarter of the
-//! memory limit and the spare bytes, or the room that the keys leave. Up to `min_bytes` stay longer. None is kept
-//! while the disks of a quorum are full: snapshots contain it, and only a snapshot frees space.
+//! History is kept for the [retention time](crate::replica::startup::HistoryPolicy), within two size limits: the larger of a quarter of the memory limit and `spare_bytes`, and the memory that the keys leave free. Up to `min_bytes` of history are kept beyond the retention time. No history is kept while the disks of a quorum are full, because snapshots contain the history, and only a snapshot frees disk space.
 //!
-//! The memory limit is that of the smallest member, because a follower cannot compact.
+//! The leader uses the lowest memory limit of all members, because a follower cannot compact on its own.
 //!
 //! A store begins in the first format, and stored data may be in any. Below [format 3](crate::types::Format::SERVED), requests wait for the
 //! [upgrade](super::upgrade), because apply would treat them by the old rules and ignore leases and users.
@@ -21,27 +19,27 @@ use crate::replica::requests::Requests;
 use crate::store::Reader;
 use crate::types::{Command, Format, LogRoom, Revision};
 
-/// The age of a revision is known to this part of the time for which history is kept.
+/// The number of times that the store's revision is sampled per retention time. This is the resolution of a revision's age.
 const AGE_PARTS: u64 = 60;
-/// The interval at which all but the last `history_revisions` expire, as in etcd.
+/// With retention by revision count, the interval at which older revisions expire, as in etcd.
 const COUNT_INTERVAL_MS: u64 = 300_000;
-/// The time for which compactions are foreseen. A client resumes its watches at another member within it.
+/// How far ahead compactions are forecast. A client resumes its watches at another member within this time.
 const FORESEEN_MS: u64 = 30_000;
-/// The least interval between two steps of trimming the store. The rest of the time is for clients.
+/// The least interval between two steps of freeing compacted history, which leaves the rest of the time to clients.
 const TRIM_INTERVAL_MS: u64 = 2;
 
-/// The upkeep of the store.
+/// The state of compaction, trimming and defragmentation.
 #[derive(Debug, Default)]
 pub(super) struct Upkeep {
-    /// Times and the revisions of the store then, oldest first.
+    /// Samples of the store's revision, each with its time, oldest first.
     revisions: VecDeque<(u64, Revision)>,
     /// The last revision that is older than the time for which history is kept.
     expired: Revision,
-    /// The last time when revisions expired by their number.
+    /// The last time when retention by revision count was applied.
     counted_at_ms: u64,
     /// The time when the store was last trimmed.
     trimmed_at_ms: u64,
-    /// The last trim stopped before the end.
+    /// Set if the last trim left compacted history that is still to be freed.
     has_garbage: bool,
     /// The key at which defragmentation continues.
     defragment_from: Option<Vec<u8>>,
@@ -54,7 +52,7 @@ impl Upkeep {
 }
 
 impl<R> Applier<R> {
-    /// Logs a compaction or an upgrade, if one is due. `room` is that of this server's log.
+    /// Proposes a compaction or a format upgrade, if one is due. `room` is the free space of this server's log.
     pub(crate) fn maintain(
         &mut self,
         room: LogRoom,
@@ -64,16 +62,19 @@ impl<R> Applier<R> {
         now_ms: u64,
     ) {
         self.age_history(cx.config, now_ms);
-        // Backups may keep more history, as long as there is memory.
+        // End client reads that pin too much compacted history. Backups may pin more, as long as there is memory.
         self.store.end_views(Reader::Client, cx.config.max_memory_bytes / 4);
         self.shed_deletes(room, capacity, cx.config);
+
         if !self.may_maintain(requests, cx.leadership) {
             return;
         }
+
         if self.store.format() < Format::AUTOMATIC {
             return self.raise_old_format(requests, cx, now_ms);
         }
         self.finish_upgrade_if_due(requests, cx, now_ms);
+
         let rooms = Rooms::new(room, cx.leadership, cx.raft, cx.peers);
         let limit_bytes =
             cx.peers.least_memory_bytes(cx.raft.configuration(), cx.config.max_memory_bytes);
@@ -84,13 +85,13 @@ impl<R> Applier<R> {
         }
     }
 
-    /// Returns whether this server may log a command of its own.
+    /// Returns whether this server may propose a maintenance command: a compaction or an upgrade.
     pub(super) fn may_maintain(&self, requests: &Requests<R>, leadership: &Leadership) -> bool {
-        // The store of a new leader may be far behind its log.
+        // The store of a new leader may be far behind its log, so the leader first applies an entry of its own term.
         leadership.is_local() && !requests.has_own_command() && self.applied.term >= leadership.term
     }
 
-    /// Gives up the events of a compacted delete if their room is needed.
+    /// Drops the watch events of an already compacted delete, if their memory or disk space is needed.
     pub(crate) fn shed_deletes(&mut self, room: LogRoom, capacity: &Capacity, config: &Config) {
         if room < LogRoom::Enough
             || self.store.history_bytes()
@@ -108,8 +109,7 @@ impl<R> Applier<R> {
         self.first_kept(max_bytes, self.upkeep.expired, config)
     }
 
-    /// Returns the same as it will be soon: a little later, and once an eighth of the most history has been added.
-    /// `limit_bytes` is the memory limit of the smallest member.
+    /// Returns the first revision that is expected to be still readable soon: after `FORESEEN_MS`, and after the history has grown by an eighth of its maximum size. `limit_bytes` is the lowest memory limit of all members.
     pub(crate) fn foreseen_compaction(
         &self,
         limit_bytes: usize,
@@ -125,9 +125,11 @@ impl<R> Applier<R> {
         self.first_kept(max_bytes / 8 * 7, expired, config)
     }
 
+    /// Returns the first revision to keep, if the history may take `max_bytes` and the revisions up to `expired` are past their retention.
     fn first_kept(&self, max_bytes: usize, expired: Revision, config: &Config) -> Revision {
         let bytes = self.store.readable_history_bytes();
         if bytes > max_bytes {
+            // Compact well below the limit, so that the next compaction is not due at once.
             let eighths = if config.history().ms == 0 { 4 } else { 7 };
             self.store.revision_keeping(max_bytes / 8 * eighths)
         } else if bytes > config.history().min_bytes {
@@ -137,7 +139,7 @@ impl<R> Applier<R> {
         }
     }
 
-    /// Returns the most history that a member with this memory limit keeps.
+    /// Returns the maximum size of the history for a member with this memory limit.
     pub(super) fn max_history_bytes(
         &self,
         limit_bytes: usize,
@@ -153,18 +155,20 @@ impl<R> Applier<R> {
         max_bytes.min(capacity.history_room_bytes(&self.store, limit_bytes))
     }
 
-    /// Notes the present revision, and which one has expired. After a restart, all count as new.
+    /// Samples the current revision, and advances the last expired revision. The samples are not persisted, so after a restart all revisions count as new.
     fn age_history(&mut self, config: &Config, now_ms: u64) {
         let Upkeep { revisions, expired, .. } = &mut self.upkeep;
         let keep_ms = config.history().ms;
         if revisions.back().is_none_or(|(at_ms, _)| now_ms > at_ms + keep_ms / AGE_PARTS) {
             revisions.push_back((now_ms, self.store.revision()));
         }
+
         while let Some((_, revision)) =
             revisions.pop_front_if(|(at_ms, _)| now_ms >= at_ms.saturating_add(keep_ms))
         {
             *expired = revision;
         }
+
         if let Some(kept) = config.history().revisions
             && now_ms >= self.upkeep.counted_at_ms + COUNT_INTERVAL_MS
         {
@@ -178,7 +182,7 @@ impl<R> Applier<R> {
         self.upkeep.has_garbage || self.upkeep.defragment_from.is_some()
     }
 
-    /// Returns the time of the next such step. There is no pause if writes may wait for the memory.
+    /// Returns the time of the next trim step. Steps follow without a pause if writes may be waiting for the memory that they free.
     pub(crate) fn trim_at_ms(&self, may_writes_wait: impl FnOnce() -> bool) -> u64 {
         let is_urgent = self.upkeep.has_garbage && may_writes_wait();
         self.upkeep.trimmed_at_ms + if is_urgent { 0 } else { TRIM_INTERVAL_MS }

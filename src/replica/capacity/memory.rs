@@ -1,29 +1,22 @@
 //! Keeps the memory of the process within its limit.
 //!
-//! The used memory is that of the store and the log, and whatever else the kernel counted at the
-//! driver's last report. As it grows, a member takes these steps:
+//! The used memory is that of the store and the log, plus the rest of the resident memory at the driver's last measurement. As it grows, a member takes these steps:
 //!
-//! | of the limit | step |
+//! | share of the limit | step |
 //! |---|---|
-//! | any | defragments a store that deletes have left smaller than its gaps |
-//! | 7/8, scarce | writes a snapshot without pauses, and keeps less of the log |
-//! | 1, full | makes new values wait |
+//! | any | defragments the store if deletes have left more gaps than data |
+//! | 7/8, near the limit | writes snapshots without pauses, and keeps less of the log in memory |
+//! | 1, full | makes puts wait |
 //! | 1, and nothing is being freed | defragments the store; the leader compacts all history |
 //! | 9/8, exceeded | accepts and applies no entries until its snapshot is written |
 //!
-//! A follower at the last step falls behind, and catches up after its snapshot (`node/deferral.rs`). Waiting
-//! values fail once the memory has been full for two seconds with nothing being freed.
+//! A follower at the last step falls behind, and catches up after its snapshot (`node/deferral.rs`). Waiting puts fail once the memory has been full for two seconds with nothing being freed.
 //!
-//! Keys may take 7/8 of the limit. The history gives way to them, down to 1/32 of the limit, and to running
-//! snapshots and backups (`upkeep`). An operator can limit the keys further (`quota`).
+//! Keys may take 7/8 of the limit. The history is compacted to make space for them and for running snapshots and backups, down to 1/32 of the limit (`upkeep`). An operator can limit the keys further (`quota`).
 //!
-//! A delete needs memory until it is compacted, and for a tiny value more than it frees. So the memory for a
-//! delete of all keys counts as used, as far as it exceeds 1/8 of the limit. Otherwise the delete that should
-//! relieve a full store could get the process killed.
+//! A delete needs memory for its tombstone until it is compacted, and for a tiny value that is more than it frees. So the memory for a delete of all keys counts as used, as far as it exceeds 1/8 of the limit. Otherwise the delete that should relieve a full store could get the process killed.
 //!
-//! A limit under 256 MiB would leave keys little room beside the program itself, so the driver
-//! charges at most 1/8 of the limit for [`BASE_BYTES`]. The process can then exceed its limit by up
-//! to 32 MiB before values wait: with a limit of 128 MiB, they wait at 144 MiB.
+//! A limit under 256 MiB would leave little space for keys beside the program itself, so the driver charges at most 1/8 of the limit for [`BASE_BYTES`]. The process can then exceed its limit by up to 32 MiB before puts wait: with a limit of 128 MiB, they wait at 144 MiB.
 //!
 //! Far from the limit, the store is defragmented once its gaps exceed the remaining data by 32 MiB.
 
@@ -32,12 +25,11 @@ use crate::raft::Raft;
 use crate::replica::peers::Peers;
 use crate::store::{Reader, Store};
 
-/// The most memory that a byte of a write needs once it is applied. Tiny keys need this much.
+/// The most bytes of memory that one byte of a write needs once it is applied. Tiny keys reach this factor.
 const WRITE_FACTOR: usize = 8;
-/// The time for which the memory is full with nothing being freed before all history is given up.
-/// The buffers of a burst of calls are free again by then.
+/// All history is compacted once the memory has been full for this long with nothing being freed. The delay lets a burst of calls release its buffers first.
 const LAST_RESORT_MS: u64 = 500;
-/// The time after which new values then fail instead of waiting.
+/// Puts fail instead of waiting once the memory has been full for this long with nothing being freed.
 const EXHAUSTED_MS: u64 = 2_000;
 /// The memory of a busy server without any key.
 pub(crate) const BASE_BYTES: usize = 32 << 20;
@@ -54,11 +46,11 @@ pub(crate) enum Pressure {
     Exceeded,
 }
 
-/// The memory of the store and the log at one moment.
+/// The current memory use of the store and the in-memory Raft log.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Usage {
     own_bytes: usize,
-    /// The further memory that a delete of all keys needs.
+    /// The extra memory that a delete of all keys would need.
     delete_bytes: usize,
     /// The store is being loaded from a snapshot.
     is_loading: bool,
@@ -74,24 +66,23 @@ impl Usage {
         self.own_bytes
     }
 
-    /// Returns the size that counts for writes of `len_bytes`, which may copy `copied_bytes` of present
-    /// values. A copy takes far less than `WRITE_FACTOR` times its size, so only a part of it counts.
+    /// Returns the size with which pending writes count against the free memory. The writes have `len_bytes`, and may copy `copied_bytes` from existing values. The result is later multiplied by `WRITE_FACTOR`, which overestimates a copy, so only a part of the copied bytes counts.
     pub(crate) fn pending_bytes(len_bytes: usize, copied_bytes: usize) -> usize {
         len_bytes + copied_bytes / (WRITE_FACTOR / 2)
     }
 }
 
-/// The state of the memory.
+/// The memory limit, and the measurements that are compared with it.
 #[derive(Debug, Default)]
 pub(super) struct Memory {
     max_bytes: usize,
     /// The resident memory beside the store and the log: code, buffers, and gaps between values.
     other_bytes: usize,
-    /// The most memory that a snapshot or a backup keeps on any member.
+    /// The most memory that a running snapshot or backup pins on any member.
     spared_bytes: usize,
-    /// The last time at which the memory was not full, or some was being freed.
+    /// The last time at which the memory was not full, or some of it was being freed.
     relieved_at_ms: u64,
-    /// The time since then, as of the last check.
+    /// The time since `relieved_at_ms`, as of the last check.
     stuck_ms: u64,
     /// The bytes that the store had freed when defragmentation last began.
     defragmented_bytes: usize,
@@ -102,18 +93,19 @@ impl Memory {
         Memory { max_bytes, ..Memory::default() }
     }
 
+    /// Returns the memory that counts against the limit.
     fn used_bytes(&self, Usage { own_bytes, delete_bytes, is_loading }: Usage) -> usize {
-        // An emptied store accepts values, whatever else the process holds.
+        // A nearly empty store must accept puts, because deletes cannot free any more. So the rest of the process does not count then.
         let is_small = own_bytes < self.sixteenths(1) && !is_loading;
         own_bytes + self.reserved_bytes(delete_bytes) + if is_small { 0 } else { self.other_bytes }
     }
 
-    /// Returns the memory of the keys, and that which is set aside for their delete.
+    /// Returns the memory of the keys, plus the memory that is reserved for deleting them.
     fn key_bytes(&self, store: &Store) -> usize {
         store.present_bytes() + self.reserved_bytes(store.delete_bytes())
     }
 
-    /// Returns the memory that is set aside, so that no delete takes more than 9/8 of the limit.
+    /// Returns the memory to reserve for a delete that needs `delete_bytes`, so that the delete cannot take the process above 9/8 of the limit.
     fn reserved_bytes(&self, delete_bytes: usize) -> usize {
         delete_bytes.saturating_sub(self.sixteenths(2))
     }
@@ -128,14 +120,14 @@ impl Memory {
         self.sixteenths(18)
     }
 
-    /// Returns a share of the limit.
+    /// Returns `count` sixteenths of the memory limit.
     fn sixteenths(&self, count: usize) -> usize {
         (self.max_bytes / 16).saturating_mul(count)
     }
 }
 
 impl Capacity {
-    /// Notes the resident memory of the process. Call it every few milliseconds under load.
+    /// Records the resident memory of the process. Call it every few milliseconds under load.
     pub(crate) fn resident_memory(&mut self, bytes: usize, usage: Usage) {
         self.memory.other_bytes = bytes.saturating_sub(usage.own_bytes);
     }
@@ -145,8 +137,7 @@ impl Capacity {
         usage.own_bytes + self.memory.other_bytes
     }
 
-    /// Returns the used memory that no compaction can free. New values are refused for good only when this is above
-    /// 7/8 of the limit, so a warning at a lower share always comes first.
+    /// Returns the used memory that no compaction can free. Puts are rejected permanently only when this exceeds 7/8 of the limit, so a warning at a lower share always comes first.
     pub(crate) fn occupied_bytes(&self, store: &Store, usage: Usage) -> usize {
         self.memory.used_bytes(usage).saturating_sub(store.readable_history_bytes())
     }
@@ -160,7 +151,7 @@ impl Capacity {
         }
     }
 
-    /// Returns whether this server has no memory for new values until keys are deleted.
+    /// Returns whether this server has no memory for puts until keys are deleted.
     pub(super) fn is_exhausted(&self, store: &Store) -> bool {
         self.memory.key_bytes(store) > self.memory.scarce_bytes()
             || self.memory.stuck_ms >= EXHAUSTED_MS
@@ -172,8 +163,7 @@ impl Capacity {
         self.occupied_bytes(store, usage) > self.memory.sixteenths(12)
     }
 
-    /// Returns whether new values are refused in this moment, while writes of [`Usage::pending_bytes`]
-    /// are admitted and not applied.
+    /// Returns whether there is no memory for another put right now. `pending_bytes` is the [size](Usage::pending_bytes) of the writes that are admitted but not yet applied.
     pub(crate) fn lacks_memory(
         &self,
         store: &Store,
@@ -188,7 +178,7 @@ impl Capacity {
             || pending_bytes > free_bytes / WRITE_FACTOR
     }
 
-    /// Returns whether a call may take this much memory beside the budgets.
+    /// Returns whether a call may allocate `bytes` outside the service's budgets without taking the process above 9/8 of the limit.
     pub(crate) fn has_memory_for(&self, bytes: usize, usage: Usage) -> bool {
         self.memory.used_bytes(usage).saturating_add(bytes) <= self.memory.exceeded_bytes()
     }
@@ -199,14 +189,14 @@ impl Capacity {
         if memory.stuck_ms >= LAST_RESORT_MS {
             return 0;
         }
-        // Buffers come and go, and must not cost much history.
+
+        // Buffers are short-lived, so memory outside the store counts with at most 1/8 of the limit. Otherwise a burst of calls would compact much history.
         let taken_bytes = memory.key_bytes(store) + memory.other_bytes.min(memory.sixteenths(2));
         let taken_bytes = taken_bytes + memory.spared_bytes.saturating_sub(memory.sixteenths(1));
         memory.scarce_bytes().saturating_sub(taken_bytes).max(memory.sixteenths(1) / 2)
     }
 
-    /// Notes the memory that snapshots and backups keep, here and on the peers. Returns this member's, in
-    /// steps that are worth a message.
+    /// Records the most memory that snapshots and backups pin, on this server or any peer. Returns this server's own amount, rounded down to 1/64 of the limit so that small changes cause no message to the peers.
     pub(crate) fn note_spared(&mut self, store: &Store, peers: &Peers) -> u64 {
         let reported = peers.connected().filter_map(|id| peers.profile_of(id));
         let own_bytes = store.spared_bytes();
@@ -218,8 +208,7 @@ impl Capacity {
         (own_bytes / step_bytes * step_bytes) as u64
     }
 
-    /// Frees memory by the steps that need no entry in the log. Returns whether the store must be
-    /// defragmented, which it never is while it `is_trimming`.
+    /// Frees memory by the steps that need no entry in the log. Returns whether the caller must start a defragmentation of the store, which is never the case while `is_trimming`.
     pub(crate) fn relieve_memory(
         &mut self,
         store: &mut Store,
@@ -234,16 +223,19 @@ impl Capacity {
             memory.relieved_at_ms = now_ms;
         }
         memory.stuck_ms = now_ms.saturating_sub(memory.relieved_at_ms);
-        // Slow readers lose their views before all clients lose the history.
+
+        // End slow reads and backups that pin history first, before all history is compacted for all clients.
         if memory.stuck_ms >= LAST_RESORT_MS / 2 || pressure == Pressure::Exceeded {
             store.end_views(Reader::Backup, memory.sixteenths(1) / 8);
         }
+
         let (gap_bytes, due_bytes) = if pressure == Pressure::Low {
-            // Defragmentation then copies fewer bytes than were freed.
+            // With these thresholds, a defragmentation copies fewer bytes than deletes have freed.
             (store.memory_bytes() + BASE_BYTES, store.memory_bytes().max(BASE_BYTES))
         } else {
             (memory.sixteenths(if is_stuck { 1 } else { 4 }), memory.sixteenths(1) / 2)
         };
+
         let freed_bytes = store.freed_bytes() - memory.defragmented_bytes;
         let defragments = memory.other_bytes > gap_bytes && freed_bytes > due_bytes && !is_trimming;
         if defragments {

@@ -1,4 +1,4 @@
-//! Bounds the size of the present keys and values, if the operator has set a quota.
+//! Limits the total size of the current keys and values, if the operator has set `quota-bytes`.
 //!
 //! ```text
 //!   Unknown ── the store is above it ──> Waived
@@ -6,14 +6,11 @@
 //!      +───────────> Enforced <────────────+  or the leader enforces its own
 //! ```
 //!
-//! A store may be far above a new quota, or above that of the server that restores it. The quota therefore
-//! applies once the store has been within it. The driver keeps that fact across restarts.
+//! A store may be far above a newly set quota, or above the quota of the server that restores it. The quota is therefore enforced only once the store has been within it. The driver persists that state across restarts.
 //!
-//! The quota only refuses writes before they are proposed, as the memory limit does, and raises the
-//! same alarm. Members with different quotas apply the same log.
+//! Like the memory limit, the quota only rejects writes before they are proposed, and it raises the same alarm. So members with different quotas still apply the same log in the same way.
 //!
-//! Unlike full memory, it lets a put pass that makes its key no larger, so that a flag can still be switched. Such a put
-//! adds only history, which has limits of its own.
+//! Unlike the memory limit, the quota allows a put that does not enlarge its key, so that an application can still switch a flag. Such a put adds only history, which has its own limits.
 
 use bytes::Bytes;
 
@@ -51,20 +48,20 @@ impl Capacity {
         })
     }
 
-    /// Returns whether writes that enlarge the store are refused, by this member's quota or by the leader's.
+    /// Returns whether writes that enlarge the store are rejected, by this member's quota or by the leader's.
     pub(crate) fn lacks_quota(&self, store: &Store, now_ms: u64) -> bool {
         self.exceeds_quota(store, 0) || now_ms < self.refusal.until_ms && self.is_refused_by_quota()
     }
 
-    /// Returns whether it depends on the writes in flight if the store stays within the quota. Values then wait for them.
+    /// Returns whether the store is within the quota, but the writes in flight might take it above. New puts then wait until those writes are applied.
     pub(crate) fn nears_quota(&self, store: &Store, pending_bytes: usize) -> bool {
         self.exceeds_quota(store, pending_bytes) && !self.exceeds_quota(store, 0)
     }
 
-    /// Begins to enforce the quota, or waives it. The store must be current, and between two entries.
+    /// Enforces the quota if the store is within it, and otherwise waives it for now. The store must have caught up, and must be between two entries.
     pub(crate) fn check_quota(&mut self, store: &Store, leadership: &Leadership) {
         let Quota { bytes: Some(quota_bytes), state } = self.quota else { return };
-        // A member that joins a stopped cluster never sees the store within the quota.
+        // A member that joins a cluster which is already over its quota never sees the store within the quota, so it follows the leader's alarm.
         let is_enforced = state == QuotaState::Enforced
             || store.payload_bytes() <= quota_bytes
             || self.leader_alarms(leadership).quota;
@@ -87,7 +84,7 @@ pub(crate) fn grows(store: &Store, command: &Command) -> bool {
     }
 }
 
-/// Returns the same for any command of an encoded batch.
+/// Returns whether any command of an encoded batch [enlarges the store](grows). A command that does not decode counts as one that does.
 pub(crate) fn batch_grows(store: &Store, commands: &Bytes) -> bool {
     Commands::decode(commands.clone())
         .any(|command| command.ok().is_none_or(|it| grows(store, &it)))

@@ -1,22 +1,16 @@
-//! Refuses writes while disks are full, and reports a full disk to the leader.
+//! Rejects writes while disks are full, and reports a follower's full disk to the leader.
 //!
 //! ```text
-//!   storage ── LogRoom ──> follower ── PeerMessage::LogRoom ──> leader: the room of a majority
+//!   storage ── LogSpace ──> follower ── PeerMessage::LogSpace ──> leader: the free space of a majority
 //! ```
 //!
-//! All members append the same entries, so equal disks fill up together. The leader accepts only
-//! writes that fit on its own disk and on those of a majority. One full member does not block the
-//! others: its log waits for room, and catches up later. Until then it sends its clients away
-//! (`serving`), and the leader answers its deletes (`delegate`).
+//! All members append the same entries, so equal disks fill up together. The leader accepts only writes that fit on its own disk and on those of a majority. One full follower does not block the others: its log waits for free space, and catches up later. Until then it rejects calls, so that clients try another member (`serving`), and passes deletes to the leader (`delegate`).
 //!
-//! A leader whose disk alone fills up transfers leadership. If its room ends first, it sends the values
-//! of its own clients away, and the followers keep theirs for the next leader.
+//! If only the leader's disk fills up, it transfers leadership. If its space runs out before the transfer, it rejects the puts of its own clients, and the followers keep theirs queued for the next leader.
 //!
-//! Without a spare segment, the leader refuses new values once half of the last segment is used, and
-//! deletes once a sixteenth is left.
+//! Without a spare segment, the leader rejects puts once half of the last segment is used, and deletes once only a sixteenth is left. That last sixteenth is the *reserve*.
 //!
-//! Deletes of single keys can use up the room for deletes. The delete of a large range may then use
-//! the reserve, so that a full cluster can always be emptied.
+//! Deletes of single keys can use up the space for deletes. The delete of a large range may then use the reserve, so that a full cluster can always be emptied.
 
 use super::{Capacity, RELY_MS, TELL_INTERVAL_MS};
 use crate::raft::{Fitness, Raft};
@@ -27,13 +21,12 @@ use crate::replica::peers::Peers;
 use crate::store::{Store, has_puts};
 use crate::types::{Command, Commands, LeaseCommand, LogRoom, NodeId};
 
-/// A delete may use the reserve of the log if it removes at least one key in this many. About a
-/// thousand such deletes empty any store.
+/// On a full disk, a delete may use the log's reserved space if it removes at least one in this many keys of the store. About a thousand such deletes empty any store.
 const RESERVE_SHARE: usize = 64;
-/// The largest such delete.
+/// The largest encoded size of a delete that may use the log's reserved space.
 const RESERVE_BYTES: usize = 1 << 10;
 
-/// The room left in the logs of the cluster, as far as this server knows it.
+/// A view of the free log space of the members: this server's own, and what its peers have reported.
 #[derive(Debug)]
 pub(crate) struct Rooms<'a> {
     own: LogRoom,
@@ -52,18 +45,18 @@ impl<'a> Rooms<'a> {
         Rooms { own, leadership, raft, peers }
     }
 
-    /// Returns whether a write that needs this room must be refused, while `pending_bytes` of writes are not committed.
+    /// Returns whether a write that needs the level of free space `needed` must be rejected. `pending_bytes` is the size of the uncommitted writes.
     pub(crate) fn refuse(&self, needed: LogRoom, pending_bytes: usize) -> bool {
         match needed {
-            // Writes in flight may delete the same keys.
+            // A large delete may use the reserved space only while few writes are in flight. Those may delete the same keys, which would waste that space.
             LogRoom::Reserved => self.lack(LogRoom::Deletes) && pending_bytes > RESERVE_BYTES,
             _ => self.lack(needed),
         }
     }
 
-    /// Returns whether this server's log, the leader's or those of half the voters lack this room. A
-    /// server answers a write when it applies it. A follower refuses new values, too, once the leader
-    /// did. Otherwise they would share batches with deletes, which the leader could then not accept.
+    /// Returns whether there is less free space than `needed` in a log that a write depends on.
+    ///
+    /// This server's own log always counts, because a server responds to a write when it applies it. The leader also checks a quorum of the voters. A follower also checks the leader's log, and so rejects puts once the leader has. Otherwise puts would share batches with deletes, and the leader would have to reject both.
     pub(crate) fn lack(&self, needed: LogRoom) -> bool {
         self.own < needed
             || match self.leadership.is_local() {
@@ -72,7 +65,7 @@ impl<'a> Rooms<'a> {
             }
     }
 
-    /// Returns whether every reachable majority has a voter with less than this room.
+    /// Returns whether full disks block a commit: every reachable majority has a voter with less free space than `needed`.
     pub(crate) fn quorum_lacks(&self, needed: LogRoom) -> bool {
         let voters = &self.raft.configuration().voters;
         let is_full = |id: &NodeId| self.of(*id) < needed;
@@ -81,7 +74,7 @@ impl<'a> Rooms<'a> {
             && 2 * voters.iter().filter(|id| is_full(id) || is_away(id)).count() >= voters.len()
     }
 
-    /// Returns whether a reachable voter has enough room to lead, and a majority has room for new values.
+    /// Returns whether a reachable voter has enough free space to lead, and a majority has space for puts.
     fn has_successor(&self) -> bool {
         let may_lead =
             |id: &NodeId| self.peers.is_connected(*id) && self.of(*id) == LogRoom::Enough;
@@ -94,7 +87,7 @@ impl<'a> Rooms<'a> {
 }
 
 impl Capacity {
-    /// Returns whether this server has no room for new values, while the others may accept them.
+    /// Returns whether this server's disk has no space for puts, while other members may still accept them.
     pub(crate) fn is_full_alone(&self, rooms: &Rooms<'_>) -> bool {
         rooms.own < LogRoom::Short
             && match rooms.leadership.leader {
@@ -102,14 +95,14 @@ impl Capacity {
                 Some(leader) => {
                     rooms.of(leader) >= LogRoom::Short && !self.leader_alarms(rooms.leadership).disk
                 }
-                // Only a leader learns the room of the others.
+                // Without a leader, the free space of the other members is unknown, so assume that they have some.
                 None => true,
             }
     }
 
-    /// Reports a full disk to the leader. A full leader transfers leadership to a voter that has room.
+    /// Logs a change of the log's free space, and acts on a full disk. A follower reports it to the leader. A leader transfers leadership to a voter that has space.
     pub(crate) fn report_room<R>(&mut self, room: LogRoom, cx: &mut Context<'_, R>, now_ms: u64) {
-        // A new leader must get the reports before it chooses a successor.
+        // Report to a new leader at once, because it needs the reports before it can choose a successor.
         let is_untold = !cx.leadership.is_local()
             && self.tell_room_at_ms <= cx.leadership.since_ms + TELL_INTERVAL_MS;
         if std::mem::replace(&mut self.logged_room, room) != room {
@@ -117,8 +110,9 @@ impl Capacity {
         } else if now_ms < self.tell_room_at_ms && !is_untold {
             return;
         }
+
         self.tell_room_at_ms = now_ms + TELL_INTERVAL_MS;
-        // A new leader has no reports yet. Equally full members would pass the leadership around.
+        // A new leader has no reports yet, so it transfers leadership only if it has no space for puts at all. Otherwise equally full members would pass the leadership around.
         let has_reports = now_ms >= cx.leadership.since_ms + 2 * TELL_INTERVAL_MS;
         let wanted = if has_reports { LogRoom::Enough } else { LogRoom::Short };
         match cx.leadership.leader {
@@ -126,7 +120,7 @@ impl Capacity {
                 cx.output.send(leader, PeerMessage::LogRoom(room));
             }
             Some(_) if cx.leadership.is_local() && room < wanted => {
-                // Refused during another transfer, or if no other voter has room.
+                // This fails during another transfer, or if no other voter has space. The next report tries again.
                 let _ = cx.raft.transfer_leadership(None, Fitness::Slow, now_ms);
             }
             Some(_) | None => {}
@@ -134,7 +128,7 @@ impl Capacity {
     }
 }
 
-/// Records that the log of a peer has less than enough room.
+/// Records that the log of a peer is short of space. The record expires unless the peer repeats its report.
 pub(crate) fn room_received(peers: &mut Peers, from: NodeId, room: LogRoom, now_ms: u64) {
     peers.set_room(from, room, now_ms + RELY_MS);
 }
@@ -146,13 +140,13 @@ pub(crate) fn adds_values(command: &Command) -> bool {
         Command::By(_, command) => adds_values(command),
         Command::Set { .. } | Command::SetBy { .. } | Command::Upgrade(_) => true,
         Command::Lease(LeaseCommand::Grant { .. }) | Command::Claim(_) => true,
-        // A full store must not keep an operator from logging in, revoking a permission, or limiting a team.
+        // These commands must pass on a full store, so that an operator can still log in, revoke a permission, or set a quota.
         Command::Compact(_) | Command::Lease(_) | Command::Auth(_) | Command::Withdraw(_) => false,
         Command::Quota(_) | Command::Delete { .. } | Command::Batch(_) => false,
     }
 }
 
-/// Returns the room that the log must have for a command. New values need [`LogRoom::Short`].
+/// Returns the level of free log space that a command needs. Puts need [`LogRoom::Short`].
 pub(crate) fn needed_room(store: &Store, command: &Command) -> LogRoom {
     let deleted = match command {
         Command::By(_, command) => return needed_room(store, command),
@@ -165,7 +159,7 @@ pub(crate) fn needed_room(store: &Store, command: &Command) -> LogRoom {
     if is_large { LogRoom::Reserved } else { LogRoom::Deletes }
 }
 
-/// Returns the most room that a command of an encoded batch needs.
+/// Returns the highest level of free log space that any command of an encoded batch needs.
 pub(crate) fn needed_room_of_batch(store: &Store, commands: &bytes::Bytes) -> LogRoom {
     let mut most = LogRoom::Reserved;
     let mut commands = Commands::decode(commands.clone());

@@ -1,5 +1,4 @@
-//! The settings that a replica takes as the operator gives them. A new one is a field here, and a row in the table of
-//! settings (`cli/config/table.rs`).
+//! The operator's settings that a replica uses unchanged. To add a setting, add a field here and a row to the table of settings (`cli/config/table.rs`).
 
 use super::MembershipPolicy;
 use crate::replica::advice::FlagNames;
@@ -9,72 +8,70 @@ use crate::replica::advice::FlagNames;
 pub enum InitialState {
     /// The operator has stated that the cluster is new.
     New,
-    /// The operator has stated that it exists.
+    /// The operator has stated that the cluster already exists.
     Existing,
-    /// The flags have neither a state nor a list of members. The server is new and alone, or a tool has dropped them.
+    /// The flags give neither a state nor a member list. Either the server is a new single-member cluster, or a deployment tool has dropped those flags.
     Omitted,
 }
 
-/// The history that a cluster keeps without a request to compact it. Only etcd's flags change it.
+/// The retention policy for automatic compaction. Only etcd's flags change it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HistoryPolicy {
     /// The time for which history is kept, in milliseconds.
     pub ms: u64,
-    /// The number of last revisions that are kept, in place of a time.
+    /// If set, this many of the latest revisions are kept, instead of keeping history by age.
     pub revisions: Option<u64>,
-    /// The history that is kept at any age.
+    /// This much history is kept regardless of its age.
     pub min_bytes: usize,
-    /// The history that may exceed a quarter of the memory limit, while the keys leave room.
+    /// The size up to which the history may grow beyond a quarter of the memory limit, while the keys leave that memory free.
     pub spare_bytes: usize,
 }
 
-/// The settings of a server that its replica takes as the operator gives them.
+/// The operator's settings that a replica uses unchanged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberSettings {
-    /// The name of the server, for people. Its identity is in its data directory.
+    /// The human-readable name of the server. Its identity is the node id in its data directory.
     pub node_name: String,
-    /// An empty server ignores servers with another name. An empty name matches any.
+    /// A server without data ignores servers that have another cluster name. An empty name matches any.
     pub cluster_name: String,
     /// The address that clients are told to dial.
     pub advertise_rpc_addr: String,
     /// The gossip addresses (`host:port`) of members to join through. May include this server.
     pub start_join_addrs: Vec<String>,
-    /// A new member keeps its files in `member/mokv` below its data directory. Only etcd's flags change it.
+    /// If set, a new member keeps its files in `member/mokv` below its data directory. Only etcd's flags set it.
     pub has_data_in_member: bool,
-    /// Bootstraps a cluster once every address to join has answered that it has none, if the data directory never had one.
+    /// If set, the server bootstraps a cluster once every seed has responded that it has none, unless the data directory has belonged to a cluster before.
     pub bootstrap: bool,
     /// etcd's `--initial-cluster-state`. `None` under mökv's own flags, or if only the members are listed.
     pub initial_state: Option<InitialState>,
-    /// Like `bootstrap`, but for this many servers with the same setting, itself included; 0:
-    /// never.
+    /// Like `bootstrap`, but this many servers with the same setting, including this one, bootstrap together. 0 disables it.
     pub bootstrap_expect: usize,
-    /// Replaces `bootstrap_expect` for a restored server, unless it is 0.
+    /// Overrides `bootstrap_expect` for a restored server. 0 means no override.
     pub restore_expect: usize,
-    /// The server stays out of its cluster after `MemberRemove`. Only etcd's flags change it.
+    /// If set, the server does not rejoin its cluster after `MemberRemove`. Only etcd's flags set it.
     pub is_managed: bool,
-    /// Makes the data of this member that of a new cluster, without the other members.
+    /// Creates a new cluster from this member's data, without the other members.
     pub force_new_cluster: bool,
-    /// The user's flags. Only etcd's flags change it.
+    /// The flag names to use in advice. They are etcd's if the server was started with etcd's flags.
     pub flag_names: FlagNames,
-    /// The server has all data and serves, but does not vote.
+    /// If set, the server replicates all data and serves clients, but does not vote.
     pub non_voter: bool,
     /// Leadership moves to the healthy voter with the highest of these numbers.
     pub leader_priority: usize,
-    /// The time for which a server with damaged data waits for a leader, in milliseconds; 0 disables
+    /// The time for which a server with corrupt data waits for a leader, in milliseconds; 0 disables
     /// healing.
     pub heal_timeout_ms: u64,
     /// The interval at which files are verified and stores are compared, in milliseconds; 0 disables
     /// the periodic checks.
     pub corrupt_check_ms: u64,
-    /// The time for which all members must run this release before the leader closes the way back, in
-    /// milliseconds; `None` leaves that to an operator.
+    /// The time for which all members must run this release before the leader finalizes the upgrade, in milliseconds. A rollback is impossible afterwards. `None` leaves finalization to an operator.
     pub finish_upgrade_after_ms: Option<u64>,
-    /// The size of the present keys and values above which new values are refused; 0 means no limit.
+    /// The total size of the current keys and values above which puts are rejected; 0 means no limit.
     pub quota_bytes: usize,
     /// The memory of overwritten versions at which the leader compacts the store, in bytes.
     /// Without it, `retention` decides.
     pub history_bytes: Option<usize>,
-    /// The history that is kept.
+    /// The retention policy for the history.
     pub retention: HistoryPolicy,
     /// The rules for adding, removing and moving members.
     pub membership: MembershipPolicy,
@@ -104,7 +101,7 @@ impl MemberSettings {
             finish_upgrade_after_ms: Some(24 * 60 * 60 * 1_000),
             quota_bytes: 0,
             history_bytes: None,
-            // Kubernetes expects five minutes.
+            // Kubernetes expects at least five minutes of history.
             retention: HistoryPolicy {
                 ms: 10 * 60 * 1_000,
                 revisions: None,

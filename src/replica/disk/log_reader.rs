@@ -1,8 +1,6 @@
-//! Reads entries from the segments: for a follower that is behind, and for the store after a restart.
+//! Reads entries from the log segments on disk: for a follower that is behind, and for the store after a restart.
 //!
-//! Only the recent log is in memory; Raft knows the terms of the rest (`types/stored_log.rs`). Each
-//! read is verified, and dropped if its segment was retired meanwhile. If it finds damage, the follower
-//! gets a snapshot instead.
+//! Only the recent log is in memory; for older entries, Raft keeps only the terms (`types/stored_log.rs`). Each read is verified. A failed read is ignored if its segment was removed meanwhile. If a read for a follower finds corruption, the follower gets a snapshot instead.
 
 use std::io;
 
@@ -21,7 +19,7 @@ impl Persistence {
     /// Begins to read the entries that Raft has asked for.
     pub(crate) fn read_entries<R>(&self, read: LogRead, cx: &mut Context<'_, R>, now_ms: u64) {
         let Some(extent) = self.storage.find_entries(read.first) else {
-            // A repair removes damaged segments as soon as a snapshot covers them.
+            // A repair removes corrupt segments as soon as a snapshot covers them, so entries that a follower needs may be gone. Raft then gets an empty result.
             assert!(read.to != cx.leadership.local, "entry {} is in no segment", read.first);
             return cx.raft.entries_read(read, Vec::new(), now_ms);
         };
@@ -32,7 +30,7 @@ impl Persistence {
         cx.output.push(Action::Read(FileRead { file, offset, max_bytes, purpose }));
     }
 
-    /// Begins to read recovered entries from `first` on, before they are applied.
+    /// Begins to read recovered entries from `first` on, to scan them for reads of old revisions before they are applied.
     pub(crate) fn survey_entries<R>(&self, first: Index, output: &mut Output<R>) {
         let extent = self.storage.find_entries(first).expect("no snapshot covers the entry");
         let file = extent.file();
@@ -42,7 +40,7 @@ impl Persistence {
         output.push(Action::Read(FileRead { file, offset, max_bytes, purpose }));
     }
 
-    /// Passes the result to Raft.
+    /// Passes the result of a log read to Raft. A failed read stops the server if its own store needs the entries; otherwise Raft gets no entries.
     pub(crate) fn entries_read<R>(
         &mut self,
         read: LogRead,

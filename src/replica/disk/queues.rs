@@ -1,14 +1,13 @@
-//! Queues writes to the disk in four concurrent queues, and retries those that found it full.
+//! Queues writes to the disk in four concurrent queues, and retries writes that failed because the disk is full.
 //!
 //! ```text
 //!   Log       the log, term and vote, the cluster's id, a snapshot from the leader
 //!   Spare     new segments for the log to continue in
 //!   Snapshot  this server's own snapshot
-//!   Mark      the mark of the log's end
+//!   EndMark   the record of how far the log reaches
 //! ```
 //!
-//! On a full disk, the creation of a file is retried: nothing depends on the file yet. A write of a
-//! snapshot chunk is not. The snapshot is dropped instead, and begun again later.
+//! On a full disk, the creation of a file is retried, because nothing depends on the file yet. The write of a snapshot chunk is not retried: the snapshot is dropped instead, and started again later.
 
 use std::collections::VecDeque;
 
@@ -19,7 +18,7 @@ use crate::storage::DiskOp;
 /// The delay before a write that found the disk full is retried.
 const FULL_PAUSE_MS: u64 = 500;
 
-/// The state of the queues.
+/// The pending disk writes, with one queue for each [`DiskQueue`].
 #[derive(Debug, Default)]
 pub(super) struct Queues {
     queues: [Queue; 4],
@@ -29,11 +28,11 @@ pub(super) struct Queues {
 
 #[derive(Debug, Default)]
 struct Queue {
-    /// A write is in flight, or waits for room.
+    /// Set while a write is in flight, or waits for disk space.
     is_busy: bool,
-    /// It is a [`DiskOp::WriteDurable`].
+    /// Set if the current write is a [`DiskOp::WriteDurable`].
     is_flushing: bool,
-    /// The writes after it.
+    /// The writes that wait behind the current one.
     following: VecDeque<DiskOp>,
 }
 
@@ -59,7 +58,7 @@ impl Queues {
         self.write_next(queue, output);
     }
 
-    /// Begins the next write, if there is one. The one before it must be done.
+    /// Begins the next write of `queue`, if there is one. The previous write must be done.
     pub(super) fn write_next<R>(&mut self, queue: DiskQueue, output: &mut Output<R>) {
         let state = &mut self.queues[queue as usize];
         let next = state.following.pop_front();
@@ -68,18 +67,19 @@ impl Queues {
         output.extend(next.map(|op| Action::Write { queue, op }));
     }
 
-    /// Gives up the write in flight.
+    /// Abandons the write in flight, but keeps the writes behind it.
     pub(super) fn drop_write(&mut self, queue: DiskQueue) {
         self.queues[queue as usize].is_busy = false;
     }
 
-    /// Gives up the write in flight, and those after it.
+    /// Abandons the write in flight and all writes behind it.
     pub(super) fn drop_all(&mut self, queue: DiskQueue) {
         self.queues[queue as usize] = Queue::default();
     }
 
-    /// Keeps a write that found the disk full. Its queue stays busy.
+    /// Schedules a retry of a write that found the disk full. Its queue stays busy until then.
     pub(super) fn retry_later(&mut self, queue: DiskQueue, op: DiskOp, now_ms: u64) {
+        debug_assert!(self.is_busy(queue), "no later write may overtake a retried one");
         self.refused.push((now_ms + FULL_PAUSE_MS, queue, op));
     }
 

@@ -1,15 +1,15 @@
-//! Keeps the log from taking the disk space of the snapshot that would free it.
+//! Reserves disk space for the next snapshot. Only a snapshot lets the log be truncated, so a log that took this space could never be freed.
 //!
 //! ```text
-//!   | last snapshot | log | next snapshot | margin |       room        |   the space that this server can use
-//!                                                  | surplus |
+//!   | last snapshot | log | next snapshot | margin |     headroom      |   the space that this server can use
+//!                                                  | excess |
 //! ```
 //!
-//! The *surplus* is the older snapshot, and the spare segments beyond one. As the room shrinks:
+//! The *excess* is the older snapshot, and all spare segments but one. As the headroom shrinks:
 //!
-//! 1. The surplus is removed. A transfer of the older snapshot starts over.
-//! 2. The log before the last snapshot is dropped, and the next snapshot begins, whatever a follower needs.
-//! 3. While that is written, new values use the rest of the room in step with it, and otherwise wait.
+//! 1. The excess files are removed. A transfer of the older snapshot starts over.
+//! 2. The log before the last snapshot is dropped even if a follower needs it, and the next snapshot begins.
+//! 3. While that snapshot is written, puts may use the headroom only in proportion to its progress, and otherwise wait.
 //!
 //! With segments of 32 MiB, the margin is 96 MiB. The first two steps begin when the space beside the next
 //! snapshot falls below the margin and a quarter of a snapshot. After the second, a follower that catches up
@@ -17,8 +17,7 @@
 //! puts (`node/deferral.rs`). The reserve does not protect against other programs that fill the disk, and
 //! there is none on a filesystem that reports no size.
 //!
-//! No write is refused here, and none waits for a snapshot that cannot fit. On a disk that is too small for
-//! two snapshots, the log goes on until the disk is full (`capacity/room.rs`).
+//! This module rejects no write, and makes none wait for a snapshot that cannot fit. On a disk that is too small for two snapshots, the log grows until the disk is full (`capacity/room.rs`).
 
 use std::collections::VecDeque;
 
@@ -27,24 +26,23 @@ use crate::raft::Raft;
 use crate::replica::log::LogRequest;
 use crate::replica::report::DiskUse;
 
-/// The margin, in segments. The log's files are up to two segments ahead of its entries, and the third takes
-/// deletes and entries that are on their way.
+/// The safety margin of disk space, in log segments. Up to two segments are allocated ahead of the entries, and the third is for deletes and for entries in flight.
 const MARGIN_SEGMENTS: u64 = 3;
-/// A snapshot begins while the room is still one in this many parts of its size, for the writes meanwhile.
+/// A snapshot begins while the disk still has a headroom of the snapshot's size divided by this number, for the writes that arrive meanwhile.
 const ROOM_PARTS: u64 = 4;
-/// The log may grow by one in this many parts of a segment during any snapshot, so a light load never waits.
+/// During any snapshot, the log may grow by a segment divided by this number, so that a light load never waits.
 const LIGHT_PARTS: u64 = 4;
-/// The number of reports of which the largest counts. The blocks of a removed file become free only gradually.
+/// The number of recent measurements of the usable disk space that are kept. The largest counts, because the filesystem frees the blocks of a removed file only gradually.
 const REPORTS: usize = 10;
-/// For the same reason, a snapshot that should fit may find the disk full. It keeps its space for this many retries.
+/// The number of times that a snapshot is retried with its space still reserved. A snapshot that should fit may find the disk full, because the filesystem frees removed files only gradually.
 const MAX_RETRIES: u32 = 4;
 
-/// The space that this server can use, and the part of it that a running snapshot has reserved.
+/// The disk space that this server can use, and the part of it that a running snapshot has reserved.
 #[derive(Debug, Default)]
 pub(super) struct Reserve {
-    /// The free space and the size of this server's files, at the last reports. Its own writes do not change that sum.
+    /// Recent measurements of the free space plus the size of this server's files. The server's own writes do not change that sum.
     reports: VecDeque<u64>,
-    /// The room that new values get only as the running snapshot proceeds. `None` if that does not fit.
+    /// The disk space that is released to puts gradually, as the running snapshot proceeds. `None` if the snapshot does not fit, so that nothing is reserved.
     paced_bytes: Option<u64>,
     /// The size of the last snapshot and the log when the running snapshot reserved its space.
     essential_bytes: u64,
@@ -53,7 +51,7 @@ pub(super) struct Reserve {
 }
 
 impl Reserve {
-    /// Notes that the snapshot is durable.
+    /// Ends the reservation, because the snapshot is durable.
     pub(super) fn release(&mut self) {
         self.paced_bytes = None;
         self.failures = 0;
@@ -61,7 +59,7 @@ impl Reserve {
 }
 
 impl Persistence {
-    /// Notes the driver's measurement of the disk.
+    /// Records the driver's measurement of the disk.
     pub(crate) fn set_disk_use(&mut self, disk_use: DiskUse) {
         self.disk_use = disk_use;
         self.schedule.free_bytes = disk_use.free_bytes;
@@ -69,33 +67,33 @@ impl Persistence {
             return;
         }
 
-        // The storage counts writes that are not done yet, and the driver counts foreign files.
+        // Both figures can be too high: the storage counts writes that are not done yet, and the driver counts files of other programs.
         let own_bytes = self.storage.space().total_bytes.min(disk_use.data_bytes);
         let reports = &mut self.reserve.reports;
         if reports.len() == REPORTS {
             reports.pop_front();
         }
         reports.push_back(disk_use.free_bytes.saturating_add(own_bytes));
+debug_assert!(reports.len() <= REPORTS, "the oldest sample is dropped first");
 
         if self.is_snapshotting() && self.reserve.paced_bytes.is_none() {
             self.reserve_room();
         }
     }
 
-    /// Returns whether the filesystem reports its size. Nothing is reserved on one that does not.
+    /// Returns whether the filesystem reports its size. If it does not, no space is reserved.
     pub(super) fn knows_room(&self) -> bool {
         !self.reserve.reports.is_empty()
     }
 
-    /// Returns whether the log is close to the space of the next snapshot.
+    /// Returns whether the log is about to grow into the space that the next snapshot needs.
     pub(super) fn is_cramped(&self) -> bool {
         self.unneeded_bytes().is_some_and(|bytes| bytes < self.wanted_bytes())
     }
 
     /// Returns whether a snapshot must begin now, because it would soon not fit any more.
     pub(super) fn is_last_chance(&self) -> bool {
-        // A shorter log may be in a single segment, so that the snapshot would free nothing. The surplus goes
-        // first, because the snapshot needs its space.
+        // A log of less than one segment may lie in a single file, so that the snapshot would free nothing. Excess files must be removed first, because the snapshot needs their space.
         self.schedule.uncut_bytes() >= self.storage.segment_bytes()
             && self.is_cramped()
             && self.snapshot_fits()
@@ -103,7 +101,7 @@ impl Persistence {
             && !self.is_shrinking()
     }
 
-    /// Removes files that the next snapshot needs the space of.
+    /// Removes excess files, or else the retained log, if the next snapshot needs their space.
     pub(crate) fn make_room_for_snapshot(&mut self, raft: &mut Raft) {
         let Some(unneeded_bytes) = self.unneeded_bytes() else { return };
         let surplus_bytes = self.storage.space().surplus_bytes;
@@ -127,7 +125,7 @@ impl Persistence {
         self.reserve.paced_bytes = self.snapshot_fits().then_some(paced_bytes);
     }
 
-    /// Notes that the snapshot found the disk full, and was dropped. Returns whether its space stays reserved for
+    /// Records that the snapshot found the disk full, and was dropped. Returns whether its space stays reserved for
     /// a retry.
     pub(super) fn reserve_for_retry(&mut self) -> bool {
         self.reserve.failures = self.reserve.failures.saturating_add(1);
@@ -138,7 +136,7 @@ impl Persistence {
         retries
     }
 
-    /// Returns whether new values must wait for the running snapshot, while `pending_bytes` are on their way to the log.
+    /// Returns whether puts must wait so that the running snapshot keeps its disk space. `pending_bytes` is the size of the writes that are on their way to the log.
     pub(crate) fn holds_values_back(&self, pending_bytes: usize) -> bool {
         if self.writer.is_none() {
             return false;
@@ -151,7 +149,7 @@ impl Persistence {
             return false;
         }
 
-        // Many short waits are better than one until the end of the snapshot, which may outlast a call.
+        // Release the space in step with the snapshot's progress. Puts then wait briefly many times, instead of once until the snapshot ends, which may outlast their deadline.
         let snapshot_bytes = self.schedule.cut_store_bytes.max(1);
         let unwritten_bytes = snapshot_bytes.saturating_sub(self.storage.space().unfinished_bytes);
         let unwritten_permille = 1000 * unwritten_bytes / snapshot_bytes;
@@ -159,15 +157,14 @@ impl Persistence {
         self.unneeded_bytes().is_some_and(|bytes| bytes < held_bytes + pending_bytes)
     }
 
-    /// Returns the margin and the room together, if the size of the disk is known.
+    /// Returns the usable disk space beyond what the log and the snapshots need: the margin plus the headroom. Returns `None` if the size of the disk is unknown.
     fn unneeded_bytes(&self) -> Option<u64> {
         let usable_bytes = self.reserve.reports.iter().max()?;
         let space = self.storage.space();
         let store_bytes = self.schedule.store_bytes();
 
         let needed_bytes = if self.is_snapshotting() {
-            // The snapshot after this one must fit too, beside this one and the log since its cut. Large entries
-            // leave the ends of segments unused, so the files grow faster than the entries.
+            // The following snapshot must fit too, beside the running one and the log written since that began. Large entries leave the ends of segments unused, so the files grow faster than the entries.
             let grown_bytes = space.essential_bytes.saturating_sub(self.reserve.essential_bytes);
             let later_bytes = self.schedule.uncut_bytes().max(grown_bytes) + store_bytes;
             let running_bytes = self.schedule.cut_store_bytes.max(space.unfinished_bytes);
@@ -179,8 +176,7 @@ impl Persistence {
         Some(usable_bytes.saturating_sub(needed_bytes))
     }
 
-    /// Returns the margin, and the room with which a snapshot should begin. A disk with less room than that gives
-    /// the log half of it, or snapshots would follow each other without a pause.
+    /// Returns the spare disk space at which a snapshot should begin: the margin, plus headroom for writes during the snapshot. The headroom is capped at the log written since the last snapshot, so on a small disk the log gets half of the space. Otherwise snapshots would follow each other without a pause.
     fn wanted_bytes(&self) -> u64 {
         let room_bytes = self.schedule.store_bytes() / ROOM_PARTS;
         self.margin_bytes() + room_bytes.min(self.schedule.uncut_bytes())
@@ -190,13 +186,13 @@ impl Persistence {
         MARGIN_SEGMENTS * self.storage.segment_bytes()
     }
 
-    /// Returns whether the next snapshot may fit into the margin. After a failure, it must fit for certain.
+    /// Returns whether the next snapshot is likely to fit, if it may use part of the margin. After a failed attempt, one more segment must be free, so that the retry fits for certain.
     fn snapshot_fits(&self) -> bool {
         let segments = if self.reserve.failures > 0 { 2 } else { 1 };
         self.unneeded_bytes().is_some_and(|bytes| bytes >= segments * self.storage.segment_bytes())
     }
 
-    /// Returns whether a request that frees space waits for the log writer.
+    /// Returns whether a request that frees disk space is queued in the log writer.
     fn is_shrinking(&self) -> bool {
         let frees = |request: &LogRequest| {
             matches!(request, LogRequest::Truncate(_) | LogRequest::RemoveSurplus)

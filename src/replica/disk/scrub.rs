@@ -1,5 +1,4 @@
-//! Reads this server's files slowly in the background, and drives the repair of damage
-//! (`storage/scrub.rs`). The reads ride on the housekeeping, so an idle server wakes no more often.
+//! Reads this server's files slowly in the background to verify them, and drives the repair of corrupt files (`storage/scrub.rs`). The periodic housekeeping starts the reads, so scrubbing adds no wake-ups to an idle server.
 
 use std::io;
 
@@ -18,17 +17,17 @@ const PIECE_BYTES: usize = 512 << 10;
 /// The speed of the reads: 4 MB/s.
 const BYTES_PER_MS: usize = 4 << 10;
 
-/// The passes over the files.
+/// Schedules the passes that verify all files, and paces their reads.
 #[derive(Debug)]
 pub(super) struct Scrubbing {
     pass: Scrub,
     /// The time at which the last pass began.
     began_ms: u64,
-    /// The next pass begins as soon as possible.
+    /// Set if the next pass should begin as soon as possible.
     pub(super) is_wanted: bool,
     /// The earliest time of the next read; `u64::MAX` while one is in flight.
     read_at_ms: u64,
-    /// Damage was reported, and its repair was not.
+    /// Set from the report of a corrupt file until the report of its repair.
     is_repairing: bool,
 }
 
@@ -50,6 +49,7 @@ impl Persistence {
         } else if std::mem::take(&mut self.scrubbing.is_repairing) {
             output.integrity(Integrity::FilesRepaired);
         }
+
         let is_due =
             self.scrubbing.is_wanted || config.is_check_due(self.scrubbing.began_ms, now_ms);
         // A pass must not read a snapshot while a repair replaces it.
@@ -61,10 +61,11 @@ impl Persistence {
             self.scrubbing.began_ms = now_ms;
             self.scrubbing.is_wanted = false;
         }
+
         self.read_to_scrub(output, now_ms);
     }
 
-    /// Handles the result of a read of the pass.
+    /// Verifies the result of a scrub read, and schedules the next read.
     pub(crate) fn scrub_read<R>(
         &mut self,
         result: io::Result<Bytes>,
@@ -80,7 +81,7 @@ impl Persistence {
         self.read_to_scrub(output, now_ms);
     }
 
-    /// Reports damage that another read has found, unless a repair is under way. That read may be repeated.
+    /// Logs corruption that a read outside the scrub has found. Such a read may be repeated many times, so nothing is logged while a repair is in progress.
     pub(super) fn file_damaged<R>(&mut self, file: FileName, output: &mut Output<R>) {
         if !std::mem::replace(&mut self.scrubbing.is_repairing, true) {
             output.integrity(Integrity::FileDamaged(file));

@@ -1,4 +1,4 @@
-//! Lets the files follow a store that has shrunk.
+//! Shrinks the files on disk after the store has shrunk, by taking an early snapshot.
 //!
 //! ```text
 //!   under a quarter of its peak ──> snapshot ──> the followers have passed it ──> remove the older files
@@ -11,24 +11,23 @@ use super::Persistence;
 use crate::raft::Raft;
 use crate::replica::log::LogRequest;
 
-/// A store has shrunk once its peak is this many times its size. So the snapshot costs little beside the writes that
-/// have made the peak.
+/// The store counts as shrunk once its peak size is this many times its current size. The extra snapshot then costs little compared with the writes that led to the peak.
 const PEAK_FACTOR: u64 = 4;
-/// The time for which it must stay that small. A busy history is soon as large as before.
+/// The time for which the store must stay shrunk before the files follow. Under load, a compacted history soon grows back.
 const LASTING_MS: u64 = 2_000;
-/// The least time between two such snapshots. A store that swings would have to create its segments again each time.
+/// The least time between two snapshots that shrink the files. Otherwise a store that grows and shrinks repeatedly would recreate its log segments each time.
 const INTERVAL_MS: u64 = 30_000;
 
-/// The peak of the store, and the progress of the files after it.
+/// Tracks the peak size of the store, to decide when the files should shrink.
 #[derive(Debug)]
 pub(super) struct Shrink {
-    /// A smaller peak is not worth a snapshot.
+    /// The files do not shrink after a peak below this size, because that is not worth a snapshot.
     min_peak_bytes: u64,
     /// The largest size of the store since the files last shrank.
     peak_bytes: u64,
     /// The earliest time of the next snapshot.
     due_ms: u64,
-    /// The snapshot was asked for, and the older files are still there.
+    /// Set from the request for the snapshot until the removal of the older files is queued.
     is_under_way: bool,
 }
 
@@ -37,12 +36,12 @@ impl Shrink {
         Shrink { min_peak_bytes, peak_bytes, due_ms: 0, is_under_way: false }
     }
 
-    /// Notes the size that a snapshot of the store would have.
+    /// Records the size that a snapshot of the store would have.
     pub(super) fn store_has(&mut self, store_bytes: u64) {
         self.peak_bytes = self.peak_bytes.max(store_bytes);
     }
 
-    /// Returns true if the files are to shrink to a store of this size now.
+    /// Starts to shrink the files if the store has been far below its peak for long enough. Returns whether it has started.
     fn begins(&mut self, store_bytes: u64, now_ms: u64) -> bool {
         if self.peak_bytes < self.min_peak_bytes.max(PEAK_FACTOR * store_bytes) {
             self.due_ms = self.due_ms.max(now_ms + LASTING_MS);
@@ -59,7 +58,7 @@ impl Shrink {
 }
 
 impl Persistence {
-    /// Takes the next step. The store must have caught up, or its size says nothing.
+    /// Takes the next step of shrinking the files. The store must have caught up, because its size during a replay is meaningless.
     pub(crate) fn shrink_files(&mut self, raft: &mut Raft, now_ms: u64) {
         let has_later_log = self.schedule.uncut_bytes() > 0;
         if self.shrink.begins(self.schedule.store_bytes(), now_ms) && has_later_log {
@@ -74,7 +73,7 @@ impl Persistence {
             self.shrink.is_under_way = false;
             self.drop_retained_log(raft);
 
-            // The first removes the older snapshot, and the second the spare segments.
+            // The first request removes the older snapshot, and the second the spare segments.
             self.request(LogRequest::RemoveSurplus);
             self.request(LogRequest::RemoveSurplus);
         }
@@ -85,7 +84,7 @@ impl Persistence {
 mod tests {
     use super::*;
 
-    /// Returns the seconds, of a hundred, at which the files shrink.
+    /// Simulates 100 seconds with the given store sizes, and returns the seconds at which the files shrink.
     fn shrinks_at(size_at: impl Fn(u64) -> u64) -> Vec<u64> {
         let mut shrink = Shrink::new(32, 0);
         Vec::from_iter((0..100).filter(|second| {

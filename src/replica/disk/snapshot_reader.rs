@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   a follower needs a chunk   FileRead ──> file_read ──> raft
-//!   a snapshot arrives         chunk, chunk, ... ──> valid or damaged ──> log
+//!   a snapshot arrives         chunk, chunk, ... ──> valid or corrupt ──> log
 //!   the store is loaded        FileRead, FileRead, ... ──> store
 //! ```
 
@@ -21,7 +21,7 @@ use crate::storage::{
 };
 use crate::types::{Index, SnapshotMeta};
 
-/// The size of the pieces of a whole file. Loading one into the store takes some milliseconds.
+/// The size of one read while a snapshot is loaded. Loading that much into the store takes a few milliseconds.
 const PIECE_BYTES: usize = 1 << 20;
 
 /// A snapshot that is being loaded into the store.
@@ -30,21 +30,21 @@ pub(super) struct SnapshotReader {
     file: FileName,
     decoder: SnapshotDecoder,
     offset: u64,
-    /// The next piece is not requested yet.
+    /// Set while no read is in flight, because the next chunk has not been requested yet.
     is_paused: bool,
 }
 
-/// The check of the snapshot that arrives from the leader.
+/// Verifies a snapshot from the leader chunk by chunk, as it arrives.
 #[derive(Debug, Default)]
 pub(super) struct Arrival {
     decoder: SnapshotDecoder,
     damage: Option<SnapshotError>,
 }
 
-/// The result of reading a piece of a whole snapshot.
+/// The result of loading one chunk of a snapshot file into the store.
 #[derive(Debug)]
 pub(crate) enum Piece {
-    /// The file may go on. The reader is paused.
+    /// The file may have more data. The reader is paused until the next chunk is requested.
     More,
     /// The store has all parts of the snapshot.
     Loaded,
@@ -53,7 +53,7 @@ pub(crate) enum Piece {
 }
 
 impl Arrival {
-    /// Checks the next chunk, or the first one of another snapshot.
+    /// Verifies the next chunk, and keeps the first error. A chunk at offset 0 starts a new snapshot.
     pub(super) fn check(&mut self, chunk: &SnapshotWrite) {
         if chunk.offset == 0 {
             *self = Arrival::default();
@@ -68,7 +68,7 @@ impl Persistence {
         self.reader.is_some()
     }
 
-    /// Returns how much of that snapshot is loaded.
+    /// Returns how many bytes of the snapshot are loaded, or `None` if no load is in progress.
     pub(crate) fn loaded_bytes(&self) -> Option<u64> {
         self.reader.as_ref().map(|reader| reader.offset)
     }
@@ -81,7 +81,7 @@ impl Persistence {
         self.continue_loading(output);
     }
 
-    /// Tells the log writer whether the snapshot from the leader is complete, sound and the `expected` one.
+    /// Reports to the log writer whether the snapshot from the leader is complete, not corrupt, and the `expected` one.
     pub(crate) fn check_snapshot<R>(&mut self, expected: &SnapshotMeta, output: &mut Output<R>) {
         let Arrival { decoder, damage } = std::mem::take(&mut self.arrival);
         let found = damage.map_or_else(|| decoder.finish(), Err);
@@ -94,7 +94,7 @@ impl Persistence {
         }
     }
 
-    /// Requests the next piece of a whole snapshot, if its reader is paused.
+    /// Requests the next chunk of the snapshot that is being loaded, if its reader is paused.
     pub(crate) fn continue_loading<R>(&mut self, output: &mut Output<R>) {
         if let Some(reader) = self.reader.as_mut().filter(|reader| reader.is_paused) {
             reader.is_paused = false;
@@ -105,7 +105,7 @@ impl Persistence {
         }
     }
 
-    /// Handles a piece of a whole snapshot, and passes its parts to `load`. An empty piece ends the file.
+    /// Decodes a chunk of the snapshot that is being loaded, and passes its parts to `load`. An empty chunk is the end of the file.
     pub(crate) fn piece_read(
         &mut self,
         result: io::Result<Bytes>,
@@ -120,7 +120,7 @@ impl Persistence {
                 reader.decoder.finish().map(|_| Piece::Loaded)
             }
             Ok(piece) => {
-                reader.offset = reader.offset + piece.len() as u64;
+                reader.offset += piece.len() as u64;
                 reader.is_paused = true;
                 let decoded = reader.decoder.decode(piece, load);
                 self.reader = decoded.is_ok().then_some(reader);
@@ -137,17 +137,17 @@ impl Persistence {
         policy: &SnapshotPolicy,
         output: &mut Output<R>,
     ) {
-        // The follower would reject a damaged snapshot again and again.
+        // Verify the files when a transfer starts. If the snapshot is corrupt and is not repaired, the follower would reject it again and again.
         self.scrubbing.is_wanted |= request.offset == 0;
         let file = FileName::Snapshot(request.meta.index);
         let offset = request.offset;
-        // One extra byte tells whether the file continues after the chunk.
+        // Read one extra byte, to detect whether the file continues after the chunk.
         let max_bytes = request.max_bytes.min(policy.max_chunk_bytes) + 1;
         let purpose = Purpose::Chunk(request);
         output.push(Action::Read(FileRead { file, offset, max_bytes, purpose }));
     }
 
-    /// Passes the result of that read, which asked for `max_bytes`, to Raft.
+    /// Passes a chunk that was read for a follower to Raft. `max_bytes` is the size of the read, including the extra byte that detects the end of the file.
     pub(crate) fn chunk_read(
         &self,
         request: &SnapshotRead,
@@ -156,7 +156,9 @@ impl Persistence {
         raft: &mut Raft,
         now_ms: u64,
     ) {
-        // A snapshot that is no longer kept may have been truncated meanwhile.
+        debug_assert!(max_bytes > 0, "a read includes the extra byte");
+
+        // The file of a snapshot that is no longer kept may have been truncated during the read, so the result is discarded.
         let is_kept = self.storage.keeps_snapshot(request.meta.index);
         let chunk = result.ok().filter(|_| is_kept).map(|mut bytes| {
             let is_last = bytes.len() < max_bytes;

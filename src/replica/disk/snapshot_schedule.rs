@@ -1,19 +1,12 @@
 //! Decides when to take a snapshot, and how much of the log before it to retain.
 //!
-//! A snapshot is due once the log is about as large as the last one, so each byte is written about twice.
-//! A *short* log has half that size, and an upper limit. It is all that a small disk gets.
+//! A snapshot is due once the log is about as large as the last snapshot, so each byte is written about twice. A disk with little free space uses the *short threshold* instead: half that size, with an upper limit.
 //!
-//! Some of the log before a snapshot is retained: a follower that was briefly away catches up from the log, which
-//! is cheaper than a snapshot. More is retained for a follower that catches up, or it would need the next
-//! snapshot, again and again. Until it has passed the last snapshot, the next one would free nothing, and is
-//! postponed. Both last for twice its size of log: a follower that needs more is slower than the writes.
-//! They end earlier if the next snapshot needs the space (`reserve`).
+//! Some of the log before a snapshot is retained, so that a follower that was briefly away can catch up from the log, which is cheaper than a snapshot. More is retained for a follower that is catching up, or it would need each new snapshot in turn. Until that follower has passed the last snapshot, the next one would free nothing, and is postponed. Retention and postponement both end after twice the snapshot's size of log, because a follower that needs more is slower than the writes. They end earlier if the next snapshot needs the disk space (`reserve`).
 //!
-//! Servers that apply the same log would take their snapshots, and load their disks, at once. So
-//! each takes its own up to a quarter earlier, depending on its id.
+//! Servers that apply the same log would all take their snapshots, and load their disks, at the same time. So each server lowers its threshold by up to a quarter, depending on its id.
 //!
-//! A restart repeats the work of the log, and small or costly commands take much longer than their bytes.
-//! So they count too, against the short log.
+//! A restart replays the log, and small or costly commands take much longer to replay than their size suggests. So the number of commands and their work also count, against the short threshold.
 //!
 //! If the disk is nearly full, a snapshot is taken early and no log before it is retained.
 
@@ -22,44 +15,44 @@ use std::collections::VecDeque;
 use crate::replica::config::SnapshotPolicy;
 use crate::types::{Index, LogRoom, NodeId, SnapshotMeta};
 
-/// The approximate number of places at which the retained log may begin.
+/// The approximate number of log positions, within `retained_bytes`, at which the retained log may begin.
 const MAX_MARKS: u64 = 256;
-/// The log that a unit of the store's work counts as. 32 MiB are then about a second of replay.
+/// One unit of store work counts as this many bytes of log. 32 MiB then correspond to about a second of replay.
 const WORK_BYTES: u64 = 32;
-/// The log that a command counts as: that of a small put.
+/// One command counts as this many bytes of log, which is the size of a small put.
 const COMMAND_BYTES: u64 = 96;
-/// The free space that a long log leaves beside room for two snapshots, in units of the least log.
+/// The log may grow to the size of a snapshot only if the disk has space for two snapshots plus this many times `min_log_bytes`.
 const SPARE_LOGS: u64 = 16;
 
 /// The sizes of the log and of the last snapshot, which decide when the next one is due.
 #[derive(Debug)]
 pub(super) struct SnapshotSchedule {
     policy: SnapshotPolicy,
-    /// The log between snapshots is shorter by `stagger / 1024` on this server: at most a quarter.
+    /// This server lowers its snapshot thresholds by `stagger / 1024`, at most a quarter, so that the members do not take snapshots at the same time.
     stagger: u64,
-    /// The log that this process has applied.
+    /// The total size of the log entries that this process has applied.
     applied_bytes: u64,
-    /// The value of `applied_bytes` when the last snapshot was cut.
+    /// The value of `applied_bytes` when the last snapshot was started.
     cut_bytes: u64,
-    /// The value of `cut_bytes` before that, for a snapshot that is dropped.
+    /// The previous value of `cut_bytes`, which is restored if the running snapshot is dropped.
     previous_cut_bytes: u64,
-    /// The work of the store since the last cut, in bytes of log.
+    /// The work of the store since the last snapshot was started, converted to bytes of log.
     work_bytes: u64,
-    /// The commands since the last cut.
+    /// The number of commands applied since the last snapshot was started.
     commands: u64,
-    /// A start from the present files would exceed the memory limit, or load far more than the store has (`shrink`).
+    /// Set if a snapshot is needed regardless of the log's size: a start from the current files would exceed the memory limit, or load far more than the store has (`shrink`).
     pub(super) is_wanted: bool,
     /// The free space of the disk, at the last report.
     pub(super) free_bytes: u64,
-    /// The largest size of the store since the last snapshot was saved, and its present size.
+    /// The largest size of the store since the last snapshot was saved, and its current size.
     store_bytes: (u64, u64),
-    /// The size of the store at the last cut.
+    /// The size of the store when the last snapshot was started.
     pub(super) cut_store_bytes: u64,
     /// The last snapshot, if log from before it is retained.
     pub(super) retained: Option<SnapshotMeta>,
     /// The size of the last snapshot.
     pub(super) last_bytes: u64,
-    /// Entries at which the retained log may begin, oldest first, and `applied_bytes` before each.
+    /// The entries at which the retained log may begin, oldest first, each with the value of `applied_bytes` before it.
     marks: VecDeque<(Index, u64)>,
 }
 
@@ -86,6 +79,7 @@ impl SnapshotSchedule {
 
     /// Counts an applied entry that takes `log_bytes` of the log.
     pub(super) fn applied(&mut self, index: Index, log_bytes: usize) {
+        debug_assert!(self.cut_bytes <= self.applied_bytes, "a snapshot covers only applied entries");
         let before_bytes = self.applied_bytes;
         let after_bytes = before_bytes + log_bytes as u64;
         let since = |(_, mark_bytes): &(Index, u64)| after_bytes - mark_bytes;
@@ -93,10 +87,12 @@ impl SnapshotSchedule {
         if self.marks.back().map(since).is_none_or(|bytes| bytes > interval_bytes) {
             self.marks.push_back((index, before_bytes));
         }
+
         let most_bytes = self.usual_limit_bytes() + 2 * self.last_bytes;
         while self.marks.get(1).map(since).is_some_and(|bytes| bytes >= most_bytes) {
             self.marks.pop_front();
         }
+
         self.applied_bytes = after_bytes;
     }
 
@@ -106,12 +102,12 @@ impl SnapshotSchedule {
         self.work_bytes += work * WORK_BYTES;
     }
 
-    /// Notes the size that a snapshot of the store would have.
+    /// Records the size that a snapshot of the store would have.
     pub(super) fn store_has(&mut self, bytes: u64) {
         self.store_bytes = (self.store_bytes.0.max(bytes), bytes);
     }
 
-    /// Returns that size.
+    /// Returns the size that a snapshot of the store would have, as last recorded.
     pub(super) fn store_bytes(&self) -> u64 {
         self.store_bytes.1
     }
@@ -121,13 +117,14 @@ impl SnapshotSchedule {
         self.applied_bytes - self.cut_bytes
     }
 
-    /// Returns whether a snapshot is due while the log has this much room.
+    /// Returns whether a snapshot is due, given the free space of the log.
     pub(super) fn is_due(&self, room: LogRoom) -> bool {
         if room == LogRoom::Enough {
             return self.is_overdue(0);
         }
-        // A store that has shrunk has a smaller snapshot.
+        // The disk is nearly full, so take a snapshot as soon as it frees a useful amount: the log, plus what the store has shrunk by.
         let (largest_bytes, bytes) = self.store_bytes;
+        debug_assert!(bytes <= largest_bytes, "the peak includes the current size");
         let freed_bytes = self.uncut_bytes() + (largest_bytes - bytes);
         self.uncut_bytes() > 0 && freed_bytes >= self.policy.min_log_bytes / 8
     }
@@ -137,6 +134,7 @@ impl SnapshotSchedule {
         room == LogRoom::Enough && !self.is_overdue(2 * self.last_bytes)
     }
 
+    /// Returns whether a snapshot was requested, or the size or replay cost of the log exceeds its threshold by at least `by_bytes`.
     fn is_overdue(&self, by_bytes: u64) -> bool {
         let small_bytes = self.uncut_bytes().min(self.commands * COMMAND_BYTES);
         self.uncut_bytes() >= self.enough_bytes() + by_bytes
@@ -144,7 +142,7 @@ impl SnapshotSchedule {
             || self.work_bytes.max(small_bytes) >= self.staggered(self.short_bytes()) + by_bytes
     }
 
-    /// Returns the most log that a follower gets without regard to the free space.
+    /// Returns the most log that is retained for a follower if the free disk space is unknown.
     fn usual_limit_bytes(&self) -> u64 {
         self.policy.retained_bytes.max(2 * self.enough_bytes())
     }
@@ -156,6 +154,7 @@ impl SnapshotSchedule {
         self.staggered(self.short_bytes().max(long_bytes))
     }
 
+    /// Returns the lower threshold for the log's size, which applies if disk space is low or replay is costly.
     fn short_bytes(&self) -> u64 {
         (self.last_bytes / 2).clamp(self.policy.min_log_bytes, self.policy.short_log_bytes)
     }
@@ -164,7 +163,7 @@ impl SnapshotSchedule {
         log_bytes - log_bytes * self.stagger / 1024
     }
 
-    /// Notes that a snapshot is cut here.
+    /// Records that a snapshot starts at the last applied entry.
     pub(super) fn cut(&mut self) {
         self.is_wanted = false;
         self.work_bytes = 0;
@@ -173,12 +172,12 @@ impl SnapshotSchedule {
         self.previous_cut_bytes = std::mem::replace(&mut self.cut_bytes, self.applied_bytes);
     }
 
-    /// Notes that the snapshot was dropped, because the disk is full. Its log counts again.
+    /// Records that the running snapshot was dropped. The log that it would have replaced counts towards the next snapshot again.
     pub(super) fn abandoned(&mut self) {
         self.cut_bytes = self.previous_cut_bytes;
     }
 
-    /// Notes that a snapshot from the leader replaced the log and the store.
+    /// Records that a snapshot from the leader replaced the log and the store.
     pub(super) fn installed(&mut self) {
         self.work_bytes = 0;
         self.commands = 0;
@@ -188,9 +187,9 @@ impl SnapshotSchedule {
         self.marks.clear();
     }
 
-    /// Notes that the snapshot cut at `index` is durable and has `len_bytes`. Returns the first
-    /// index of the log to retain. A follower may need the log from `first_needed` on. It gets more than
-    /// usual only if the server `knows_room`, and so can drop that log in time.
+    /// Records that the snapshot at `index` is durable and has `len_bytes`. Returns the first index of the log to retain.
+    ///
+    /// A follower may need the log from `first_needed` on. More than the usual limit is retained for it only if `knows_room` is set, because only then can the server drop that log before the disk fills up.
     pub(super) fn saved(
         &mut self,
         index: Index,
@@ -201,14 +200,17 @@ impl SnapshotSchedule {
     ) -> Index {
         self.last_bytes = len_bytes;
         self.store_bytes.0 = self.cut_store_bytes.max(self.store_bytes.1);
+
         let after = index.next();
         let Some((oldest, _)) = self.marks.front().filter(|_| room == LogRoom::Enough) else {
             return after;
         };
+
         let keeping = |bytes: u64| {
             let is_enough = |(_, at_bytes): &&(Index, u64)| self.applied_bytes - at_bytes >= bytes;
             self.marks.iter().rev().find(is_enough).map_or(*oldest, |(index, _)| *index)
         };
+
         let earliest = if knows_room { *oldest } else { keeping(self.usual_limit_bytes()) };
         let usual = keeping(self.policy.retained_bytes);
         first_needed.map_or(usual, |needed| needed.clamp(earliest, usual)).min(after)

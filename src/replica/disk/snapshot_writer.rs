@@ -1,7 +1,7 @@
 //! Writes snapshots of this server's own store to the disk.
 //!
 //! ```text
-//!   cut ──> a page of the view ──> write ──> pause ──> ... ──> wait for the log ──> rename ──> saved
+//!   start ──> a page of the view ──> write ──> pause ──> ... ──> wait for the log ──> rename ──> saved
 //! ```
 //!
 //! A view of the store keeps the snapshot consistent while clients go on writing. Small
@@ -17,24 +17,22 @@ use crate::store::{Store, View, messages};
 use crate::types::{Index, LogRoom, SnapshotMeta};
 
 const SOURCE: SnapshotSource = SnapshotSource::Local;
-/// The payload of one page of the view. Encoding it takes some tenths of a millisecond.
+/// The amount of the store that is encoded in one step. That takes a few tenths of a millisecond.
 const PAGE_BYTES: usize = 128 << 10;
-/// The pause after a page that filled no block of the file.
+/// The pause after a page that did not complete a block of the file, and so caused no write.
 const PAGE_PAUSE_MS: u64 = 1;
 /// The pause after a write, as a multiple of the time that it took. The slower the disk, the more
 /// of its time the log needs.
 const WRITE_PAUSE_FACTOR: u64 = 2;
-/// The longest such pause. A write may stall for seconds, and new values may be waiting for the memory
-/// that the snapshot frees.
+/// The longest pause after a write. A write may stall for seconds, and puts may be waiting for the memory that the end of the snapshot frees.
 const MAX_WRITE_PAUSE_MS: u64 = 100;
-/// The interval at which a complete snapshot checks whether the log is durable as far.
+/// The interval at which a completely written snapshot checks whether the log is durable up to its index.
 const LOG_WAIT_MS: u64 = 10;
 /// The delay before the next snapshot after one was dropped because the disk is full.
 const ABANDONED_PAUSE_MS: u64 = 5_000;
-/// The same if it should have fit. New values may wait meanwhile.
+/// The delay before the retry of a snapshot that found the disk full although it should have fit. It is short because puts may wait meanwhile.
 const RETRY_PAUSE_MS: u64 = 500;
-/// The view keeps overwritten values. So the writer pauses only while the log since the cut is within
-/// this size and a share of what it has written, and neither memory nor disk space is scarce.
+/// The snapshot's view pins overwritten values in memory, so a slow snapshot is costly under load. The writer therefore pauses between steps only while the log since its start is at most `PACED_LOG_BYTES` plus its written size divided by `PACED_LOG_SHARE`, and neither memory nor disk space is low.
 const PACED_LOG_BYTES: u64 = 32 << 20;
 const PACED_LOG_SHARE: u64 = 16;
 
@@ -45,6 +43,7 @@ pub(super) struct SnapshotWriter {
     view: View,
     stage: Stage,
     len_bytes: u64,
+    /// Set while the writer pauses between its steps, to leave disk time to the log.
     is_paced: bool,
     began_ms: u64,
     /// The time when the last write began.
@@ -59,12 +58,11 @@ enum Stage {
     Writing(SnapshotEncoder),
     /// The file is complete.
     Written,
-    /// The file is synced and renamed.
+    /// The file is being synced and renamed to its final name.
     Named,
     /// Older snapshots are being removed.
     Saved,
-    /// The disk was full or the store was replaced or damaged, and the incomplete file is being removed. The next
-    /// snapshot waits for `pause_ms` after that.
+    /// The incomplete file is being removed, because the disk was full, or the store was replaced or is corrupt. The next snapshot waits for `pause_ms` after that.
     Abandoned { pause_ms: u64 },
 }
 
@@ -74,13 +72,13 @@ impl Persistence {
         self.schedule.store_has(store.snapshot_bytes() as u64);
         self.shrink.store_has(self.schedule.store_bytes());
 
-        // A snapshot from the leader frees the log too, and the disk may not hold both.
+        // An urgent snapshot is skipped while one from the leader is expected. That one frees the log too, and the disk may not hold both.
         let is_due = self.schedule.is_due(self.storage.log_room())
             && !self.waits_for_follower(raft)
             || self.is_last_chance() && !raft.awaits_snapshot()
             || self.storage.needs_snapshot(applied);
 
-        // The files on disk hold the state before the damage.
+        // Never take a snapshot of a corrupt store. It would replace the files on disk, which still hold the state before the corruption.
         is_due && self.writer.is_none() && !store.is_damaged()
     }
 
@@ -125,13 +123,15 @@ impl Persistence {
         self.writer.as_ref().map_or(u64::MAX, |writer| writer.continue_at_ms)
     }
 
-    /// Notes that the last writes of the snapshot are done.
+    /// Handles the completion of the snapshot's queued writes, and schedules its next step.
     pub(crate) fn snapshot_written(&mut self, is_memory_scarce: bool, now_ms: u64) {
         let is_urgent = is_memory_scarce || self.is_cramped();
         let Some(writer) = &mut self.writer else { return };
+
         let paced_bytes = PACED_LOG_BYTES + writer.len_bytes / PACED_LOG_SHARE;
         let is_paced = self.schedule.uncut_bytes() <= paced_bytes && !is_urgent;
         writer.is_paced = is_paced;
+
         let took_ms = now_ms.saturating_sub(writer.write_began_ms);
         let pause_ms = match writer.stage {
             Stage::Abandoned { pause_ms } => pause_ms,
@@ -160,7 +160,7 @@ impl Persistence {
                 let len_bytes = &mut writer.len_bytes;
                 self.write_page(store, encoder, (meta, view), len_bytes, output)
             }
-            // The store may be ahead of the log, but no file may be (`unsynced`).
+            // The store may be ahead of the durable log, but a snapshot file must not be: recovery would take it for one from the leader, and discard the log (`unsynced`).
             Stage::Written if raft.durable_index() < writer.meta.index => {
                 pause_ms = LOG_WAIT_MS;
                 (Stage::Written, Vec::new())
@@ -196,12 +196,14 @@ impl Persistence {
             self.schedule.abandoned();
             return (Stage::Abandoned { pause_ms: 0 }, self.storage.snapshot_abort(SOURCE));
         }
+
         output.trace(|| {
             Step::Viewed(
                 page.versions.clone(),
                 page.is_last.then_some((view.revision(), meta.revision)),
             )
         });
+
         let mut pieces = Vec::from_iter(encoder.push_leases(&page.leases));
         pieces.extend(page.auth.map(|part| encoder.push_auth(&part)));
         for item in messages(&page.versions, true) {
@@ -216,6 +218,7 @@ impl Persistence {
         } else {
             Stage::Writing(encoder)
         };
+
         let mut ops = Vec::new();
         for piece in pieces {
             let offset = *len_bytes;
@@ -226,7 +229,7 @@ impl Persistence {
         (stage, ops)
     }
 
-    /// Notes that the snapshot is durable, and truncates the log before it. Returns the ops that
+    /// Records that the snapshot is durable, and truncates the log before it. Returns the ops that
     /// remove older snapshots.
     fn snapshot_saved<R>(
         &mut self,
@@ -251,6 +254,7 @@ impl Persistence {
             self.schedule.retained = (first_retained <= index).then(|| writer.meta.clone());
             self.storage.keep_spares(self.schedule.enough_bytes());
         }
+
         let is_repair = self.storage.is_damaged();
         let mut ops = self.storage.snapshot_durable(SOURCE);
         if is_repair || self.storage.log_room() < LogRoom::Enough {
@@ -259,7 +263,7 @@ impl Persistence {
         ops
     }
 
-    /// Returns whether a snapshot is being written, which will release its view.
+    /// Returns whether a snapshot is being written and is not waiting for disk space, so that it will end and release its view of the store.
     pub(crate) fn is_snapshotting(&self) -> bool {
         let is_writing = |writer: &SnapshotWriter| {
             !matches!(writer.stage, Stage::Saved | Stage::Abandoned { .. })

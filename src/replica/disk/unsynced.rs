@@ -1,4 +1,4 @@
-//! Tracks the Readys that are not durable yet, and decides whether the store may run ahead of them.
+//! Tracks the Raft `Ready`s that are not durable yet, and decides whether the store may apply entries ahead of this server's disk.
 //!
 //! ```text
 //!   ──── durable ────|──── applied ahead ────|── committed ──|── uncommitted ──|
@@ -8,19 +8,16 @@
 //! A majority has each committed entry, so a member need not wait for its own disk to apply it. These rules
 //! keep that safe:
 //!
-//! - No file is ahead of the log. A snapshot gets its name only once the log is durable that far (`snapshot_writer`).
-//!   Recovery would take a snapshot beyond the log for a received one, and discard the log.
-//! - So the log must get there without that snapshot: all unsynced entries fit into files that exist.
-//! - Entries stay in memory until they are durable, so they also fit into the memory for the recent log.
-//! - A restarted member shows nothing until it has caught up, so that its revision never falls (`node/status.rs`).
-//! - Changes of the members and of the format wait for the own disk (`raft/log.rs`), and so does a clean stop.
-//!   Servers and operators act on them outside the log.
-//! - Heartbeats name only acknowledged entries, because a follower takes a heartbeat beyond its log for corruption.
-//!   An empty append carries a higher commit index (`raft/progress.rs`).
+//! - No file is ahead of the log. A snapshot is renamed to its final name only once the log is durable up to its index (`snapshot_writer`). Recovery would take a snapshot beyond the log for one from the leader, and discard the log.
+//! - The log must therefore reach that index without the disk space that the snapshot frees: all unsynced entries must fit into files that already exist.
+//! - Entries stay in memory until they are durable, so they must also fit into the memory for the recent log.
+//! - A restarted member exposes no data until it has caught up, so that its revision never decreases (`node/status.rs`).
+//! - Changes of the membership and of the format wait for the local disk (`raft/log.rs`), and so does a clean stop. Servers and operators act on those outside the log.
+//! - The commit index of a heartbeat covers only acknowledged entries, because a follower treats a heartbeat beyond its log as corruption. An empty append carries a higher commit index (`raft/progress.rs`).
 //!
 //! Beyond these limits a member applies only what is durable, which slows a leader down to its disk. It does the same
 //! while a file is repaired, after a change of the leader, the members or the format, after a broken link to the leader,
-//! and as a follower whose disk is 4,096 messages behind. If a leader stays that slow, it hands over (`pace.rs`).
+//! and as a follower whose disk is 4,096 messages behind. If a leader stays that slow, it transfers leadership (`pace.rs`).
 
 use std::collections::VecDeque;
 
@@ -31,12 +28,12 @@ use crate::replica::log::{LogRequest, Persist};
 use crate::replica::output::Output;
 use crate::types::{LogRoom, NodeId};
 
-/// The Readys that wait for the disk.
+/// The Raft `Ready`s whose writes are not durable yet.
 #[derive(Debug, Default)]
 pub(super) struct Unsynced {
-    /// In the order of their numbers.
+    /// The pending `Ready`s, in ascending order of their numbers.
     readies: VecDeque<UnsyncedReady>,
-    /// The most bytes that their entries take in the log, also those that later ones replace.
+    /// An upper bound on the log space of their entries, including entries that later ones overwrite.
     log_bytes: usize,
 }
 
@@ -44,7 +41,7 @@ pub(super) struct Unsynced {
 struct UnsyncedReady {
     number: ReadyNumber,
     log_bytes: usize,
-    /// The messages to send once it is durable.
+    /// The messages to send once this `Ready` is durable.
     messages: Vec<(NodeId, Message)>,
 }
 
@@ -57,7 +54,7 @@ impl Persistence {
         messages: Vec<(NodeId, Message)>,
         output: &mut Output<R>,
     ) {
-        // A leader repeats a message while this server's disk is full. One answer is enough.
+        // While this server's disk is full, the leader keeps resending a message. One queued response to it is enough.
         let is_repeated = |last: &UnsyncedReady| last.messages == messages;
         if !must_sync
             && (messages.is_empty() || self.unsynced.readies.back().is_some_and(is_repeated))
@@ -65,6 +62,10 @@ impl Persistence {
             return;
         }
 
+        debug_assert!(
+            self.unsynced.readies.back().is_none_or(|last| last.number <= persist.number),
+            "readies are persisted in the order of their numbers"
+        );
         let ready =
             UnsyncedReady { number: persist.number, log_bytes: persist.log_bytes(), messages };
         self.unsynced.log_bytes += ready.log_bytes;
@@ -75,15 +76,16 @@ impl Persistence {
         self.request(LogRequest::Persist(persist));
     }
 
-    /// Sends the messages that waited for the Persists up to `number`, which are durable.
+    /// Sends the messages that waited for the `Ready`s up to `number`, which are now durable.
     pub(crate) fn persisted<R>(&mut self, number: ReadyNumber, output: &mut Output<R>) {
         output.trace(|| Step::Persisted(number));
 
         let mut messages = Vec::new();
         while let Some(ready) = self.unsynced.readies.pop_front_if(|ready| ready.number <= number) {
+            debug_assert!(ready.log_bytes <= self.unsynced.log_bytes, "each ready is counted");
             self.unsynced.log_bytes -= ready.log_bytes;
             for (to, message) in ready.messages {
-                // One flush of a slow disk releases hundreds of acknowledgements.
+                // One flush of a slow disk can release hundreds of acknowledgements. Drop each that the next one makes redundant.
                 messages.pop_if(|(last_to, last)| *last_to == to && message.covers(last));
                 messages.push((to, message));
             }
@@ -91,14 +93,14 @@ impl Persistence {
         output.send_raft(messages);
     }
 
-    /// Returns whether the disk has room and needs no repair, which gives up the rest of the last segment.
+    /// Returns whether the disk has enough free space and needs no repair. A repair abandons the rest of the last segment, on which unsynced entries may rely.
     pub(crate) fn is_healthy(&self) -> bool {
         self.storage.log_room() == LogRoom::Enough && !self.storage.is_damaged()
     }
 
     /// Returns whether the unsynced entries fit into the existing files, and into `memory_bytes`.
     pub(crate) fn unsynced_fit(&self, memory_bytes: usize) -> bool {
-        // The other half is left for deletes, in case the disk turns out to be full.
+        // Unsynced entries may use half of the allocated space. The other half is left for deletes, in case the disk is full.
         let disk_bytes = self.storage.allocated_bytes() / 2;
         self.unsynced.log_bytes <= disk_bytes.min(memory_bytes)
     }

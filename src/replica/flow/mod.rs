@@ -1,30 +1,27 @@
-//! Decides when a write may go on, and names the reason if it must wait.
+//! Flow control for writes: decides when a write may enter the replica and when a batch may be sent, and gives the reason for each wait.
 //!
 //! ```text
 //!                 admit                    batch_bytes
 //!   service's queue ──> replica's queue ──────────────> the leader's log, or the link to the leader
 //! ```
 //!
-//! The service can still drop a write whose client has given up, and the replica cannot. So a long queue belongs
-//! in the service, and [`Flow::admit`] lets in only what keeps the links and disks busy. The batches then leave
-//! through a [`Window`], so that little is ahead of a renewal or a heartbeat.
+//! The service can still drop a write whose client has given up, but the replica cannot. So a long queue belongs in the service, and [`Flow::admit`] admits only enough writes to keep the links and disks busy. The batches then leave through a [`Window`], so that a lease renewal or a heartbeat never waits behind much data.
 //!
-//! These are all throttles between a handler and the commit. Each is needed in one situation:
+//! These are all the throttles between a handler and the commit. Each is needed in one situation:
 //!
 //! | throttle | holds back | without it |
 //! |---|---|---|
-//! | share | a member's writes, beyond its part of the leader's window | an overloaded cluster commits only writes whose clients have left |
-//! | memory (`capacity/memory.rs`) | values, while the memory could not take all that are in flight | the process exceeds its limit |
-//! | snapshot (`node/deferral.rs`) | values, while a snapshot must first free space | the log fills the disk that the snapshot needs |
-//! | queue | deletes and renewals, which the last two let pass, and forwarded writes, which the leader takes beyond any share | a stalled leader queues them without a bound |
+//! | share | a member's writes, beyond its part of the leader's window | an overloaded cluster commits only writes whose clients have given up |
+//! | memory (`capacity/memory.rs`) | puts, while the memory could not hold all that are in flight | the process exceeds its limit |
+//! | snapshot (`node/deferral.rs`) | puts, while a snapshot must first free space | the log fills the disk space that the snapshot needs |
+//! | queue | deletes and renewals, which the memory and snapshot throttles let pass, and forwarded writes, which the leader accepts beyond any share | a stalled leader queues them without a bound |
 //! | window of the leader | batches, beyond what a majority stores in a short time | leases expire behind a bulk load |
-//! | window of a follower | batches, beyond what its link to the leader carries in that time | the same, on a thin link to a fast leader |
+//! | window of a follower | batches, beyond what its link to the leader carries in that time | leases expire behind a bulk load on a slow link to a fast leader |
 //! | [`Spacing`] | a batch that could still grow, while two are in flight | each write costs all members a message and a flush |
-//! | pause after a refusal | the batches of a follower | it resends them as fast as its link allows |
-//! | appends in flight (`raft/progress.rs`) | the entries for one follower | the leader's memory fills with messages for a slow one |
+//! | pause after a rejection | the batches of a follower | the follower resends them as fast as its link allows |
+//! | appends in flight (`raft/progress.rs`) | the entries for one follower | the leader's memory fills with messages for a slow follower |
 //!
-//! The leader's window ends at the entries that its store has been given, and those are at most 8 MiB ahead of its disk
-//! (`disk/unsynced.rs`). So writes stay well below Raft's own limit for the unwritten log, which also bounds the renewals.
+//! An entry leaves the leader's window when it is passed on to be applied, which is at most 8 MiB ahead of the leader's disk (`disk/unsynced.rs`). So writes stay well below Raft's own limit for the unwritten log, which also bounds the renewals.
 //!
 //! Nothing waits for a follower that the majority does not need. It falls behind, and catches up from the leader's disk.
 
@@ -40,29 +37,27 @@ use crate::store::has_puts;
 use crate::types::Command;
 use window::{FIRST_BYTES, MIN_DELAY_MS, Window};
 
-/// The pause of a follower after the leader refused a forwarded batch.
+/// The time for which a follower stops forwarding after the leader has rejected a batch.
 pub(crate) const REFUSED_PAUSE_MS: u64 = 50;
-/// The size of the queue at which deletes wait, and at which a leader refuses forwarded writes. Shares do not bound
-/// that queue: each of 31 followers has its own.
+/// The size of the write queue at which deletes wait, and at which a leader rejects forwarded writes. The per-member shares do not bound this queue well, because each of up to 31 followers has its own share.
 const MAX_QUEUED_BYTES: usize = 64 << 20;
-/// The same for the queue of renewals. It has room for a renewal of the most leases, each in a command of its own.
+/// The size of the renewal queue at which renewals wait. It is enough to renew the maximum number of leases, each in its own command.
 const MAX_RENEWAL_BYTES: usize = 48 << 20;
-/// The number of batches in flight from which the open batch waits a moment for further writes. Each batch costs
-/// every member messages and a disk write, and a disk takes one at a time anyway.
+/// With this many batches in flight, the open batch waits briefly for more writes. Each batch costs every member messages and a disk write, and a disk executes one write at a time anyway.
 const ENOUGH_IN_FLIGHT: usize = 2;
 
 /// The kind of a write, which decides what it waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WriteKind {
-    /// It adds keys or leases, and so needs memory and disk space.
+    /// A write that adds keys or leases, and so needs memory and disk space.
     Value,
-    /// It is a delete, or another write that a full member must still take, such as a compaction or a login.
+    /// A delete, or another write that a full member must still accept, such as a compaction or a login.
     Delete,
-    /// It renews leases, which would expire while it waits.
+    /// A renewal of leases, which could expire if it had to wait.
     Renewal,
 }
 
-/// The reason why a write waits. The log of slow calls has its name.
+/// The reason why a write waits. The slow-call log shows the variant's name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub enum Backpressure {
@@ -76,7 +71,7 @@ pub enum Backpressure {
     Snapshot,
 }
 
-/// The way on which a batch leaves the queue.
+/// The destination of a batch that leaves the queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Route {
     /// This server leads, and appends the batch to its log.
@@ -94,7 +89,7 @@ pub(crate) struct Conditions {
     pub(crate) queued_bytes: usize,
     pub(crate) is_leader: bool,
     pub(crate) has_leader: bool,
-    /// The server has lacked a leader or a working disk for so long that it fails its queued writes.
+    /// Set if the server has lacked a leader or a working disk for so long that it fails its queued writes.
     pub(crate) is_stranded: bool,
     pub(crate) round_trip_ms: u64,
     /// See `Tuning::max_share_bytes`.
@@ -104,23 +99,23 @@ pub(crate) struct Conditions {
 /// The state of the throttles.
 #[derive(Debug)]
 pub(crate) struct Flow {
-    /// The entries that this server has proposed, by their index, until they are committed.
+    /// The window of the entries that this server has proposed and that are not committed yet, by log index.
     pub(crate) uncommitted: Window,
-    /// The forwarded batches, by their number, until the leader has them.
+    /// The window of the forwarded batches that the leader has not received yet, by batch number.
     pub(crate) unreceived: Window,
-    /// The share in the leader's last receipt.
+    /// The bytes of writes that the leader allows this follower to have outstanding, from its last receipt.
     granted_bytes: usize,
     writes: Pacing,
     renewals: Pacing,
-    /// A batch has been in flight for longer than a working cluster needs.
+    /// Set if a batch has been in flight for longer than a healthy cluster needs.
     is_overdue: bool,
 }
 
-/// The times at which the batches of one queue may leave.
+/// Decides when the next batch of one queue may be sent.
 #[derive(Debug, Default)]
 struct Pacing {
     spacing: Spacing,
-    /// The end of the pause after a refusal. It stays set until the leader takes a batch again.
+    /// The end of the pause after the leader rejected a batch. It stays set until the leader accepts a batch again.
     resume_at_ms: Option<u64>,
 }
 
@@ -156,7 +151,7 @@ impl Flow {
         }
     }
 
-    /// Decides whether a write may enter the replica, which has `admitted_bytes` of unanswered ones like it.
+    /// Decides whether a write may enter the replica. `admitted_bytes` is the size of the writes from the same service queue that are admitted and still await their response.
     pub(crate) fn admit(
         &self,
         kind: WriteKind,
@@ -170,7 +165,7 @@ impl Flow {
             WriteKind::Delete if queued_bytes >= MAX_QUEUED_BYTES => Err(Backpressure::Backlog),
             WriteKind::Renewal if queued_bytes >= MAX_RENEWAL_BYTES => Err(Backpressure::Backlog),
             WriteKind::Renewal => Ok(()),
-            // The write will fail in the replica, and its client then learns the cause.
+            // Admit the write so that it fails in the replica, and its client gets the cause instead of waiting.
             _ if conditions.is_stranded => Ok(()),
             _ if admitted_bytes < self.share_bytes(conditions) => Ok(()),
             _ if conditions.has_leader => Err(Backpressure::Backlog),
@@ -183,7 +178,7 @@ impl Flow {
         let share_bytes = if conditions.is_leader {
             self.uncommitted.share_bytes(conditions.queued_bytes)
         } else {
-            // Further writes are on their way to the leader, and their commits on the way back.
+            // Add the writes that are in transit to the leader, and those whose commits are in transit back.
             let travelling_bytes =
                 self.granted_bytes as u64 * conditions.round_trip_ms / MIN_DELAY_MS;
             self.granted_bytes + travelling_bytes as usize
@@ -191,8 +186,7 @@ impl Flow {
         share_bytes.clamp(1, conditions.max_share_bytes)
     }
 
-    /// Returns the size to which the next batch of writes is cut, or `None` if it must wait. A batch `is_closed` if
-    /// no further write can join it.
+    /// Returns the size limit for the next batch of writes, or `None` if the batch must wait. `is_closed` means that no more writes can join the batch.
     pub(crate) fn batch_bytes(
         &mut self,
         route: Route,
@@ -203,21 +197,21 @@ impl Flow {
         let window = match route {
             Route::Log => &self.uncommitted,
             Route::Link => match self.writes.resume_at_ms {
-                // After a refusal, a single batch tests whether the leader accepts writes again.
+                // After a rejection, a single batch tests whether the leader accepts writes again.
                 Some(at_ms) if now_ms < at_ms || in_flight > 0 => return None,
                 _ => &self.unreceived,
             },
         };
         let max_bytes = window.batch_bytes()?;
 
-        // During a fault, writes are better off in the queue: their outcome is known, so another member can take them.
+        // While a batch is overdue, the cluster may have a fault, so keep writes in the queue. A queued write certainly has no effect, so its client can safely retry at another member.
         if self.is_overdue && in_flight >= ENOUGH_IN_FLIGHT {
             return None;
         }
         self.writes.admits(in_flight, is_closed, now_ms).then_some(max_bytes)
     }
 
-    /// Returns whether the next batch of renewals may leave. It needs no window.
+    /// Returns whether the next batch of renewals may be sent now. Renewals are not limited by a window.
     pub(crate) fn admits_renewals(
         &mut self,
         route: Route,
@@ -232,7 +226,7 @@ impl Flow {
         is_open && self.renewals.admits(in_flight, is_closed, now_ms)
     }
 
-    /// Returns the time after `now_ms` at which a batch that waits for its spacing may leave.
+    /// Returns the time after `now_ms` at which a batch that waits for the minimum gap between batches may be sent.
     pub(crate) fn deadline_ms(&self, now_ms: u64) -> u64 {
         self.writes.spacing.deadline_ms(now_ms).min(self.renewals.spacing.deadline_ms(now_ms))
     }
@@ -241,22 +235,22 @@ impl Flow {
         self.is_overdue = is_overdue;
     }
 
-    /// Notes the share in a receipt of the leader.
+    /// Records the share that the leader has granted in a receipt. A receipt without a share grants the maximum.
     pub(crate) fn granted(&mut self, share_bytes: Option<u32>) {
         self.granted_bytes = share_bytes.map_or(MAX_WINDOW_BYTES, |bytes| bytes as usize);
     }
 
-    /// Pauses the forwarding of renewals, or of other writes, after the leader has refused a batch.
+    /// Pauses the forwarding of renewals, or of other writes, after the leader has rejected a batch.
     pub(crate) fn refused(&mut self, are_renewals: bool, now_ms: u64) {
         self.pacing(are_renewals).resume_at_ms = Some(now_ms + REFUSED_PAUSE_MS);
     }
 
-    /// Ends that pause.
+    /// Ends the pause that followed a rejection, because the leader has accepted a batch.
     pub(crate) fn accepted(&mut self, are_renewals: bool) {
         self.pacing(are_renewals).resume_at_ms = None;
     }
 
-    /// Forgets what the former leader has granted and refused.
+    /// Resets the share that the former leader granted, and the pauses after its rejections.
     pub(crate) fn leader_changed(&mut self) {
         self.granted_bytes = FIRST_BYTES;
         self.writes.resume_at_ms = None;
@@ -269,7 +263,7 @@ impl Flow {
 }
 
 impl Pacing {
-    /// Returns whether a batch may leave. A closed one would gain nothing by waiting.
+    /// Returns whether a batch may be sent now. A closed batch cannot grow, so it would gain nothing by waiting.
     fn admits(&mut self, in_flight: usize, is_closed: bool, now_ms: u64) -> bool {
         is_closed || self.spacing.admit(in_flight, ENOUGH_IN_FLIGHT, now_ms)
     }

@@ -1,7 +1,6 @@
-//! Limits the bytes in flight to what the links and disks move in a short time.
+//! A congestion window for batches of writes. It limits the bytes in flight to what the links and disks can move in a short time.
 //!
-//! Renewals of leases and heartbeats cannot overtake bytes that were sent, so other writes should wait
-//! in the queue instead. Each batch that arrives gives a sample:
+//! Lease renewals and heartbeats cannot overtake bytes that were already sent, so other writes should wait in the queue instead. Each batch that arrives gives a sample:
 //!
 //! ```text
 //!   window = bytes in flight when it was sent / its latency * (base latency + allowed delay)
@@ -11,51 +10,52 @@
 //! widens the window, and only a lack of bandwidth narrows it.
 //!
 //! The allowed delay is 100 ms, or twice the *fixed latency*: the round trip and the flush, which even the
-//! smallest batch needs. A batch that just misses a flush waits for two. With a smaller allowance, each such batch
+//! smallest batch needs. A batch that just misses a flush waits for two. With a smaller allowed delay, each such batch
 //! would look like congestion, and the window would collapse on slow disks.
 
 use std::collections::VecDeque;
 
 use crate::replica::config::MAX_WINDOW_BYTES;
 
-/// The time for which a batch may wait behind earlier ones on a fast path. It is well below the election timeout.
+/// The time for which a batch may wait behind earlier ones on a low-latency path. It is well below the election timeout.
 pub(super) const MIN_DELAY_MS: u64 = 100;
-/// The least window.
+/// The smallest window.
 const MIN_BYTES: usize = 64 << 10;
 /// The window before the first sample.
 pub(super) const FIRST_BYTES: usize = 256 << 10;
-/// The bandwidth that is assumed of a path until it shows otherwise, 2.6 MB/s.
+/// The bandwidth that is assumed for a path until it is measured: 2.6 MB/s.
 const FIRST_BYTES_PER_MS: u64 = FIRST_BYTES as u64 / MIN_DELAY_MS;
-/// A load with at most this much in flight says nothing about the bandwidth.
+/// With at most this many bytes in flight, the load is *light*: its latency says nothing about the bandwidth.
 const LIGHT_BYTES: usize = MIN_BYTES / 2;
 
-/// The batches on one path, which arrive in the order in which they were sent.
+/// The congestion window of one path, on which batches arrive in the order in which they were sent.
 #[derive(Debug)]
 pub(crate) struct Window {
     limit_bytes: usize,
+    /// The latency of a batch that waits behind no other, or `u64::MAX` before the first sample.
     base_ms: u64,
     /// The part of the base latency that does not depend on the size of a batch.
     fixed_ms: u64,
-    /// The time of arrival and the latency of the last light flight.
+    /// The arrival time and the latency of the last batch that was sent under light load.
     last_light: (u64, u64),
     flights: VecDeque<Flight>,
-    /// The size of all flights.
+    /// The total size of the batches in flight.
     len_bytes: usize,
 }
 
 #[derive(Debug)]
 struct Flight {
-    /// Ascending, with wraparound.
+    /// The sequence number of the batch. Numbers ascend, with wraparound.
     number: u64,
     len_bytes: usize,
-    /// The size of this flight and of those before it.
+    /// The bytes in flight when this batch was sent, including the batch itself.
     total_bytes: usize,
-    /// The same with the flights of the same moment behind it.
+    /// Like `total_bytes`, but including the later batches that were sent in the same millisecond.
     group_bytes: usize,
     sent_ms: u64,
-    /// No smaller window would have made it faster.
+    /// Set if a smaller window would not have made this batch faster, so that its latency is a sample of the base latency.
     is_base: bool,
-    /// The path was empty when it was sent.
+    /// Set if no other batch was in flight when this one was sent.
     is_first: bool,
 }
 
@@ -71,24 +71,23 @@ impl Window {
         }
     }
 
-    /// Returns the size to which the next batch is cut, or `None` if it must wait.
+    /// Returns the size limit for the next batch, or `None` if the window is full.
     pub(super) fn batch_bytes(&self) -> Option<usize> {
         (self.len_bytes < self.limit_bytes).then_some(self.limit_bytes / 4)
     }
 
-    /// Returns the bytes that each member should have queued or in flight on this path. A lone sender gets the
-    /// whole window. With several, a queue forms and lowers their shares, so it stays short.
+    /// Returns the bytes that each member should have queued or in flight on this path. A single sender gets the whole window. With several senders, a queue of `queued_bytes` forms and lowers their shares, which keeps that queue short.
     pub(crate) fn share_bytes(&self, queued_bytes: usize) -> usize {
         self.limit_bytes * self.limit_bytes / (self.limit_bytes + queued_bytes)
     }
 
-    /// Records a batch. `is_divisible` is false if it cannot be cut.
+    /// Records that a batch was sent. `is_divisible` is false if the batch could not have been split.
     pub(crate) fn sent(&mut self, number: u64, len_bytes: usize, is_divisible: bool, now_ms: u64) {
         self.len_bytes += len_bytes;
         let total_bytes = self.len_bytes;
         let is_base = total_bytes <= 2 * MIN_BYTES || self.flights.is_empty() && !is_divisible;
 
-        // Batches of one moment may share a message and a write, and then arrive together.
+        // Batches that are sent in the same millisecond may share a message and a disk write, and then arrive together.
         for flight in self.flights.iter_mut().rev().take_while(|it| it.sent_ms == now_ms) {
             flight.group_bytes = total_bytes;
             flight.is_base = is_base;
@@ -111,6 +110,7 @@ impl Window {
         while let Some(flight) = self.flights.pop_front_if(has_arrived) {
             assert!(flight.len_bytes <= self.len_bytes, "each flight is counted until it arrives");
             self.len_bytes -= flight.len_bytes;
+debug_assert!(flight.len_bytes <= flight.total_bytes, "the total includes the batch");
 
             let latency_ms = now_ms.saturating_sub(flight.sent_ms).max(1);
             self.measure(&flight, latency_ms);
@@ -121,13 +121,13 @@ impl Window {
         }
     }
 
-    /// Updates the base latency and the fixed latency. Any flight can lower them.
+    /// Updates the base latency and the fixed latency. Any batch can lower them, but only a batch that was not queued behind much data can raise them.
     fn measure(&mut self, flight: &Flight, latency_ms: u64) {
         if flight.is_base {
             self.base_ms = latency_ms;
         }
 
-        // On a thin path, a flight is slow because of its size and of those before it. That must not lengthen the queue.
+        // On a low-bandwidth path, a batch is slow because of its size and of the batches before it. Exclude both from the fixed latency, which would otherwise raise the allowed delay and lengthen the queue.
         if flight.is_base && flight.is_first {
             let transfer_ms = flight.group_bytes as u64 / FIRST_BYTES_PER_MS;
             self.fixed_ms = self.fixed_ms.max(latency_ms.saturating_sub(transfer_ms));
@@ -137,21 +137,20 @@ impl Window {
         self.fixed_ms = self.fixed_ms.min(latency_ms);
     }
 
+    /// Adjusts the window, so that a batch takes about the base latency plus the allowed delay.
     fn resize(&mut self, flight: &Flight, latency_ms: u64) {
         let target_ms = self.base_ms + self.delay_ms();
         let sample = (flight.total_bytes as u64 * target_ms / latency_ms) as usize;
         let bytes = match latency_ms <= target_ms {
-            // It shows only that the path moves at least this much.
+            // A batch that was on time shows only that the path moves at least this much, so the window does not shrink.
             true => sample.max(self.limit_bytes),
-            // If batches stay late, one is soon sent alone, and shows the present base latency.
+            // Shrink to at most the bytes that were ahead of the late batch. If batches stay late, one is soon sent alone, which measures the current base latency.
             false => sample.min(flight.total_bytes - flight.len_bytes),
         };
         self.set_limit(bytes);
     }
 
-    /// Widens the window after a light flight, to what the assumed bandwidth moves in twice the fixed latency.
-    /// Otherwise a burst on slow disks or over a distance would wait several rounds for the window to grow. It
-    /// takes two such flights, one after the other, because a stall makes one look slow.
+    /// Widens the window under light load, to what the assumed bandwidth moves in twice the fixed latency. Otherwise a burst on slow disks or long links would wait several round trips for the window to grow. Two consecutive batches must have been slow, because a brief stall can make a single one look slow.
     fn prepare_for_burst(&mut self, latency_ms: u64, now_ms: u64) {
         let (_, earlier_ms) = std::mem::replace(&mut self.last_light, (now_ms, latency_ms));
         let bytes = 2 * self.fixed_ms.min(earlier_ms) * FIRST_BYTES_PER_MS;
@@ -173,7 +172,7 @@ impl Window {
         self.flights.front().map(|flight| flight.sent_ms)
     }
 
-    /// Forgets the batches that will not arrive.
+    /// Forgets all batches in flight, because they will never arrive.
     pub(crate) fn clear(&mut self) {
         self.flights.clear();
         self.len_bytes = 0;
@@ -184,7 +183,7 @@ impl Window {
 mod tests {
     use super::*;
 
-    /// A path that is kept busy with values of one size, and has room for eight batches of 1 MiB.
+    /// A simulated path that is kept busy with values of one size, and has capacity for eight batches of 1 MiB.
     struct Path {
         window: Window,
         value_bytes: usize,
@@ -242,7 +241,7 @@ mod tests {
         }
     }
 
-    /// Returns the window after single flights of this size, with these latencies.
+    /// Returns the window after batches of this size were sent one at a time, with these latencies.
     fn limit_after(len_bytes: usize, latencies_ms: &[u64]) -> usize {
         let mut window = Window::new();
         let mut now_ms = 0;

@@ -1,25 +1,23 @@
-//! Orders all changes of the log, and turns them into steps that are executed one by one.
+//! Orders all changes of the log, and converts them into steps that the replica executes one by one.
 //!
-//! A server has one log. All that changes it waits in one queue: term and vote, entries, a snapshot
-//! from the leader, truncation, the cluster id. The writer decides the order, and what is written
-//! together. The replica takes a [`LogStep`], executes it, and takes the next one.
+//! A server has one log, and all changes to it wait in one queue: term and vote, entries, a snapshot from the leader, truncation, the cluster id. The writer decides the order, and what is written together. The replica takes a [`LogStep`], executes it, and takes the next one.
 //!
 //! ```text
 //!                                                    next
-//!  raft ─── LogRequest ──> queue ──> agenda ──────── LogStep ──> disk, store, raft
+//!  raft ─── LogRequest ──> queue ──> pending ops ─── LogStep ──> disk, store, raft
 //!                                      ^                          |
 //!                                      └──────── verified ────────┘
 //!
 //!  request        its steps
 //!  Persist        append > write snapshot chunks > Persisted > install a complete snapshot
 //!  Truncate       drop the front of the log
-//!  RemoveSurplus  remove the older snapshot, or else spare segments
-//!  Repair         take the next step of the repair of damaged files
+//!  RemoveExcess   remove the older snapshot, or else spare segments
+//!  Repair         take the next step of the repair of corrupt files
 //!  Enter          append the first entry of a new cluster > cluster id > Entered
 //!  ... each       > prepare a spare segment
 //!
-//!  install     check ── valid ──> rename > rely on it > restart the log > load > SnapshotInstalled
-//!                └───── damaged > remove > SnapshotRejected
+//!  install     check ── valid ──> rename > mark as durable > restart the log > load > SnapshotInstalled
+//!                └───── corrupt > remove > SnapshotRejected
 //! ```
 //!
 //! A follower acknowledges entries only after the ops of their Persist are done, so the leader may
@@ -38,16 +36,12 @@
 //! stays at one write under low load, and the throughput rises with the load.
 //!
 //! # A full disk
-//! The log continues only in spare segments, which are created ahead of need. Entries wait for one
-//! if there is none. Only a truncation, which may free a segment, overtakes them. They join no group
-//! that fits without them: its entries may be applied, and the snapshot that frees a segment then waits for it.
+//! The log continues only in spare segments, which are created in advance. If there is none, entries wait for one. Only a truncation, which may free a segment, overtakes them. Entries that do not fit never join a group that fits without them. The entries of that group may already be applied, so the snapshot that would free a segment waits for the group, and the two would deadlock.
 //!
 //! # Call order
-//! A call of [`next`](LogWriter::next) confirms that the last step is done. After a
-//! [`LogStep::Check`], [`verified`](LogWriter::verified) comes first. Requests may be queued at any
-//! time.
+//! A call of [`next`](LogWriter::next) confirms that the last step is done. After a [`LogStep::Check`], [`verified`](LogWriter::verified) must be called first. Requests may be queued at any time.
 //!
-//! # Not here
+//! # Limits and errors
 //! The queue has no limit of its own, because Raft limits what is in flight. A failed op ends
 //! the process, except a snapshot chunk that found the disk full.
 
@@ -64,7 +58,7 @@ use crate::raft::{ReadyNumber, SnapshotWrite};
 use crate::storage::{DiskOp, SnapshotSource, SnapshotWriteError, Storage};
 use crate::types::{Acceptor, ClusterId, Entry, HardState, Index, SnapshotMeta};
 
-/// The source of the snapshots written here. This server's own snapshot has a separate queue.
+/// The log writer only writes snapshots from the leader. This server's own snapshots have a separate queue.
 const SOURCE: SnapshotSource = SnapshotSource::Received;
 
 /// The state that must be durable before Raft may act on it.
@@ -89,12 +83,11 @@ pub(super) enum LogRequest {
     Truncate(Index),
     /// Free disk space: see [`Storage::remove_surplus`].
     RemoveSurplus,
-    /// Take the next step of the [repair](Storage::repair) of damaged files.
+    /// Take the next step of the [repair](Storage::repair) of corrupt files.
     Repair,
-    /// Write the id of the cluster to enter. If this server is a founder, first write its
-    /// first entry and term.
+    /// Write the id of the cluster that this server enters. An initial member first writes the cluster's first entry and term, which are given here.
     Enter(ClusterId, Option<(Entry, HardState)>),
-    /// Write the state in the ballots of a server without a cluster.
+    /// Write the Paxos acceptor state of a server that takes part in bootstrapping a cluster.
     Ballot(Acceptor),
 }
 
@@ -103,21 +96,21 @@ pub(super) enum LogRequest {
 pub(super) enum LogStep {
     /// Execute these ops in order. There is at least one.
     Write(Vec<DiskOp>),
-    /// Begin these ops and continue at once. When they are done, call [`Storage::spare_ready`].
+    /// Begin these ops, which create a spare segment, and continue without waiting. When they are done, call [`Storage::spare_ready`].
     PrepareSpare(Vec<DiskOp>),
-    /// Report by [`LogWriter::verified`] whether the received snapshot is complete, undamaged and the expected one.
+    /// Report through [`LogWriter::verified`] whether the received snapshot is complete, not corrupt, and the expected one.
     Check(SnapshotMeta),
     /// Replace the contents of the store with the durable snapshot at this index.
     Load(Index),
-    /// Everything up to this Persist is durable.
+    /// All [`Persist`]s up to this number are durable.
     Persisted(ReadyNumber),
     /// The snapshot from the leader was dropped. Nothing else changed.
     SnapshotRejected(Index, Rejection),
     /// The snapshot from the leader is durable and loaded, and the log continues after it.
     SnapshotInstalled(SnapshotMeta),
-    /// The cluster's id is durable. A founder also has the first entry.
+    /// The cluster's id is durable. For an initial member, so are the given first entry and term.
     Entered(ClusterId, Option<(Entry, HardState)>),
-    /// The state in the ballots is durable.
+    /// The Paxos acceptor state is durable.
     BallotStored,
 }
 
@@ -139,10 +132,9 @@ pub enum Rejection {
 #[derive(Debug, Default)]
 pub(super) struct LogWriter {
     pub(super) queue: VecDeque<LogRequest>,
-    /// The remaining items of the current request. An item becomes disk ops only when its turn has
-    /// come, because they may depend on earlier ops.
+    /// The remaining operations of the current request. Each is converted to disk ops only when it reaches the front, because those may depend on the effects of earlier operations.
     agenda: VecDeque<Item>,
-    /// A snapshot whose last chunk was written. It is installed once that is acknowledged.
+    /// A snapshot whose last chunk was written. It is checked and installed after that chunk is acknowledged.
     received: Option<SnapshotMeta>,
     /// The index of the snapshot whose chunk was written last.
     writing: Index,
@@ -150,7 +142,7 @@ pub(super) struct LogWriter {
     verifying: Option<SnapshotMeta>,
 }
 
-/// An item of the agenda. It becomes one step or none. A `Step` does not depend on the storage.
+/// One operation of the current request. It results in at most one [`LogStep`]. The variant `Step` holds a finished step, which does not depend on the storage.
 #[derive(Debug)]
 enum Item {
     Append { hard_state: Option<HardState>, entries: Vec<Entry> },
@@ -171,20 +163,21 @@ enum Item {
 }
 
 impl LogWriter {
-    /// Returns the next step, or `None` until a request is queued or a spare is ready. The last
-    /// step must be done.
+    /// Returns the next step, or `None` if the writer must wait for a request or a spare segment. The previous step must be done.
     ///
     /// # Panics
     /// When the result of a [`LogStep::Check`] is missing.
     pub(super) fn next(&mut self, storage: &mut Storage) -> Option<LogStep> {
         assert!(self.verifying.is_none(), "a received snapshot is being checked");
         loop {
+            // Entries that do not fit into the existing files wait for a segment.
             if let Some(Item::Append { hard_state: None, entries }) = self.agenda.front()
                 && !entries.is_empty()
                 && storage.fitting(entries) == 0
             {
                 return self.make_room(storage);
             }
+
             let Some(item) = self.agenda.pop_front() else {
                 let request = self.queue.pop_front()?;
                 self.begin(request, storage);
@@ -196,7 +189,7 @@ impl LogWriter {
         }
     }
 
-    /// Takes the result of a [`LogStep::Check`].
+    /// Handles the result of a [`LogStep::Check`]: installs the received snapshot if it is valid, and otherwise drops it.
     ///
     /// # Panics
     /// When no snapshot is being checked.
@@ -215,8 +208,7 @@ impl LogWriter {
         }
     }
 
-    /// Drops the snapshot from the leader, because the disk has no room for a chunk. The log does
-    /// not wait for room, because votes may be queued after that chunk.
+    /// Drops the snapshot from the leader, because the disk has no space for a chunk. The log does not wait for free space here, because votes may be queued behind that chunk.
     pub(super) fn snapshot_refused(&mut self) {
         self.received = None;
         self.drop_snapshot(self.writing, Rejection::NoRoom);
@@ -229,8 +221,7 @@ impl LogWriter {
         self.queue.is_empty() && self.agenda.is_empty() && self.verifying.is_none()
     }
 
-    /// Returns a step that may provide a segment for the waiting entries. A truncation overtakes
-    /// them, and has no effect when its turn comes.
+    /// Returns a step that may provide a segment for the entries that wait for space. A queued truncation is executed early for that purpose. It stays in the queue, and has no effect the second time.
     fn make_room(&self, storage: &mut Storage) -> Option<LogStep> {
         let truncation = self.queue.iter().find_map(|request| match request {
             LogRequest::Truncate(first_retained) => write(storage.truncate_before(*first_retained)),
@@ -243,8 +234,10 @@ impl LogWriter {
         truncation.or_else(|| storage.prepare_spare().map(LogStep::PrepareSpare))
     }
 
-    /// Adds the items of the next request to the agenda.
+    /// Splits `request` into pending operations.
     fn begin(&mut self, request: LogRequest, storage: &Storage) {
+        debug_assert!(self.agenda.is_empty(), "a request begins after the previous one is done");
+
         match request {
             LogRequest::Persist(first) => {
                 let group = self.take_group(first, storage.allocated_bytes());
@@ -267,11 +260,11 @@ impl LogWriter {
                 ]);
             }
         }
+
         self.agenda.push_back(Item::PrepareSpare);
     }
 
-    /// Returns `group` together with the requests after it that can join it. If it fits into `allocated_bytes`,
-    /// so does the result.
+    /// Merges the queued requests that can share a write with `group`, and returns the result. If `group` fits into `allocated_bytes`, so does the result.
     fn take_group(&mut self, mut group: Persist, allocated_bytes: usize) -> Persist {
         let mut room_bytes = allocated_bytes.checked_sub(group.log_bytes()).unwrap_or(usize::MAX);
         while let Some(LogRequest::Persist(next)) = self.queue.front_mut()
@@ -288,7 +281,7 @@ impl LogWriter {
         group
     }
 
-    /// Adds the items that make `group` durable.
+    /// Adds the pending operations that make `group` durable.
     fn persist(&mut self, group: Persist) {
         let Persist { number, hard_state, entries, snapshot_writes } = group;
         self.agenda.push_back(Item::Append { hard_state, entries });
@@ -301,9 +294,11 @@ impl LogWriter {
         self.agenda.extend([Item::Step(LogStep::Persisted(number)), Item::CheckSnapshot]);
     }
 
+    /// Converts a pending operation into a step. Returns `None` if there is nothing to execute.
     fn step(&mut self, item: Item, storage: &mut Storage) -> Option<LogStep> {
         match item {
             Item::Append { hard_state, mut entries } => {
+                // Entries beyond the existing files stay pending until there is a segment for them.
                 let rest = entries.split_off(storage.fitting(&entries));
                 if !rest.is_empty() {
                     self.agenda.push_front(Item::Append { hard_state: None, entries: rest });
@@ -345,7 +340,7 @@ impl LogWriter {
         self.do_first([Item::AbortSnapshot, Item::Step(rejected)]);
     }
 
-    /// Puts `items` at the front of the agenda.
+    /// Puts `items` at the front of the pending operations, in their order.
     fn do_first<const N: usize>(&mut self, items: [Item; N]) {
         for item in items.into_iter().rev() {
             self.agenda.push_front(item);
@@ -354,13 +349,12 @@ impl LogWriter {
 }
 
 impl Persist {
-    /// Returns the most bytes that its entries take in the log.
+    /// Returns an upper bound on the space that the entries take in the log.
     pub(super) fn log_bytes(&self) -> usize {
         self.entries.iter().map(Entry::log_bytes).sum()
     }
 
-    /// Returns whether `next` can join this group: its entries directly
-    /// follow. Snapshot chunks are written after the entries, so they end a group.
+    /// Returns whether `next` can join this group, which requires that its entries directly follow the group's. Snapshot chunks are written after the entries, so nothing can join a group that has some.
     fn admits(&self, next: &Persist) -> bool {
         let neighbours = self.entries.last().zip(next.entries.first());
         self.snapshot_writes.is_empty()

@@ -41,7 +41,7 @@ fn a_result_without_a_check_panics() {
     LogWriter::default().verified(true);
 }
 
-/// The base of the log, and the terms of the entries after it.
+/// A model of the log: the index of the snapshot that it follows, and the terms of its entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Log {
     base: Index,
@@ -229,7 +229,7 @@ impl Log {
     fn write(&mut self, ops: &[DiskOp]) {
         for op in ops {
             let DiskOp::WriteDurable(write) = op else { continue };
-            // The first part was already on disk.
+            // The first part of a write was already on disk, so it holds no new entry.
             let parts = write.parts.iter().skip(1);
             let entries = parts.filter_map(|part| Entry::decode(&mut part.clone()).ok());
             entries.for_each(|entry| self.append(&entry));

@@ -36,7 +36,7 @@ fn run_script(path: &Path) {
 struct Script {
     log: LogWriter,
     storage: Storage,
-    /// The room in the log that was last printed.
+    /// The free space of the log that was last printed.
     room: LogRoom,
 }
 
@@ -70,9 +70,9 @@ enum Command {
     Verified(bool),
     /// Makes this server's own snapshot at this index durable.
     Snapshot(u64),
-    /// Completes the ops of the spare segment.
+    /// Completes the creation of the spare segment.
     Spared,
-    /// Reports that the disk has no room for the spare segment.
+    /// Reports that the disk has no space for the spare segment.
     Refused,
     /// Prints whether all requests are done.
     Idle,

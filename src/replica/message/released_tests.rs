@@ -1,7 +1,6 @@
-//! Pins the bytes that released servers exchange. A round trip would pass if encoder and decoder changed together.
+//! Pins the exact bytes that released servers exchange. A round-trip test is not enough, because it still passes if the encoder and the decoder change together.
 //!
-//! Never change a row. A new variant does not compile without one, and a new field gets its default here.
-//! A word is hexadecimal bytes, `#N` for a little-endian u64, or `'TEXT`.
+//! Never change an existing row. A new variant does not compile without a row, and a new field gets its default value here. Each word of the expected bytes is hexadecimal, `#N` for a little-endian u64, or `'TEXT`.
 
 use std::fmt::Debug;
 
@@ -16,7 +15,7 @@ use crate::types::{
     StateReply, StateRequest,
 };
 
-/// Returns pairs of a value and its pin. Compiles only if they cover all variants.
+/// Returns pairs of a value and its expected encoding. Compiles only if the values cover all variants of the type.
 macro_rules! each_variant {
     ($type:ident: $($variant:ident $(($($values:tt)*))? $({$($fields:tt)*})? => $pin:expr,)*) => {{
         #[allow(unreachable_patterns, reason = "a variant may have several rows")]

@@ -16,8 +16,7 @@ use crate::storage::{DiskOp, SnapshotEncoder, SnapshotWriteError, entries_in};
 use crate::store::{Reader, View};
 use crate::types::{Format, HashVerdict, Index, LogRoom, Revision, SnapshotMeta};
 
-/// The pause after a snapshot from the leader was rejected. A disk without room for it would soon
-/// refuse it again.
+/// The time for which this server accepts no snapshot from the leader after it has rejected one. If the disk had no space for that snapshot, an immediate retry would fail too.
 const REJECTED_PAUSE_MS: u64 = 5_000;
 
 impl<R> Replica<R> {
@@ -38,7 +37,7 @@ impl<R> Replica<R> {
                     self.raft.persisted(number, now_ms);
                 }
                 LogStep::SnapshotRejected(index, rejection) => {
-                    // The rest of a window follows a snapshot that was dropped.
+                    // After a snapshot is dropped, its chunks that were already in flight fail with `NotBegun`. Those are not worth logging.
                     if rejection != Rejection::Part(SnapshotWriteError::NotBegun) {
                         self.event(Event::SnapshotRejected(rejection));
                     }
@@ -55,13 +54,14 @@ impl<R> Replica<R> {
         has_news
     }
 
-    /// Notes that the last [`Action::Write`] of `queue` is done.
+    /// Handles the completion of the [`Action::Write`] that was in flight for `queue`.
     pub(super) fn disk_done(&mut self, queue: DiskQueue, now_ms: u64) {
         self.notice_pause(now_ms);
         if queue == DiskQueue::Log {
             self.pace.flushed(self.raft.timing_mut(), now_ms);
             self.requests.log_progressed(now_ms);
         }
+
         if self.persistence.write_done(queue, &mut self.pace, &mut self.output) {
             if queue == DiskQueue::Snapshot {
                 self.persistence.snapshot_written(self.is_memory_scarce(), now_ms);
@@ -72,7 +72,7 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Takes back a write that found the disk full.
+    /// Handles a write that failed because the disk is full. A server that is still healing cannot complete that, and stops.
     pub(super) fn disk_full(&mut self, queue: DiskQueue, op: DiskOp, now_ms: u64) {
         if self.membership.lifecycle.is_healing()
             && !self.membership.departures.has_left()
@@ -108,7 +108,7 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Returns the committed entries that the store may take now.
+    /// Returns which committed entries Raft may pass to the store now: none, the locally durable ones, or all.
     pub(super) fn apply_limit(&self) -> ApplyLimit {
         if self.applier.is_full() {
             ApplyLimit::Nothing
@@ -119,8 +119,9 @@ impl<R> Replica<R> {
         }
     }
 
+    /// Returns whether committed entries may be applied before they are durable on this server (`disk/unsynced.rs`).
     fn may_apply_ahead(&self) -> bool {
-        // After its last answer, a stopping server lets the disk catch up with the store.
+        // A stopping server that has no requests left stops applying ahead, so that its disk catches up with the store.
         let is_done = self.is_stopping() && self.requests.is_empty();
         !is_done
             && self.persistence.is_healthy()
@@ -129,7 +130,7 @@ impl<R> Replica<R> {
 
     /// Transfers leadership if writes keep waiting for this leader's disk, although a majority has stored them.
     pub(super) fn yield_to_faster_disks(&mut self, now_ms: u64) {
-        // A full disk has its own rule (`capacity/room.rs`).
+        // A full disk is handled separately, in `capacity/room.rs`.
         let is_bottleneck = self.is_leader()
             && self.raft.is_disk_behind()
             && self.persistence.is_healthy()
@@ -143,7 +144,7 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Applies the backlog as far as the budget goes, and answers the requests that waited for it.
+    /// Applies the backlog until the work budget is spent, and responds to the requests that waited for it.
     pub(super) fn apply_backlog(&mut self, now_ms: u64) {
         self.applier.continue_sorting(self.config.tuning.apply_work, now_ms);
         while self.applier.may_apply(self.config.tuning.apply_work, now_ms)
@@ -154,6 +155,7 @@ impl<R> Replica<R> {
             if progress.entry.is_none() {
                 return;
             }
+
             if !self.has_caught_up() {
                 let last = self.raft.outline().last.index;
                 self.applier.expect_logged_keys(last, &self.config, &mut self.output);
@@ -164,14 +166,14 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Serves the reads whose entries are applied. A store that lacks its order gets that first.
+    /// Serves the reads whose read index is applied. If recovery has deferred sorting the keys, starts that sort instead, once it is needed.
     pub(super) fn serve_reads(&mut self) {
         let applied = self.applier.applied().index;
         if self.store().is_ordered() {
             return self.requests.serve_reads(applied, context!(self));
         }
 
-        // Without a leader, no further entries come, and there is time for the sort.
+        // Without a leader, no more entries arrive, so the idle time can be used for the sort.
         let is_idle = self.leadership.leader.is_none() && applied >= self.raft.outline().last.index;
         let has_readers =
             self.requests.has_caught_up(&self.raft) || self.requests.has_due_reads(applied);
@@ -180,7 +182,7 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Keeps a store that is being recovered within the memory limit, or warns.
+    /// Keeps a store that is being recovered within the memory limit by dropping history, or logs a warning.
     fn fit_history(&mut self) {
         if !self.has_caught_up()
             && let Some(first) = self.applier.fit_history(&self.capacity, context!(self))
@@ -189,7 +191,7 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Returns whether apply waits: the view of a snapshot keeps the unread values that are overwritten.
+    /// Returns whether apply must wait for the running snapshot because memory is exceeded. The snapshot pins overwritten values that it has not read yet, so applying more would need more memory.
     fn waits_for_snapshot(&self) -> bool {
         self.persistence.is_snapshotting() && self.pressure() == Pressure::Exceeded
     }
@@ -203,6 +205,7 @@ impl<R> Replica<R> {
         ) {
             return;
         }
+
         if !self.store().is_ordered() && !self.is_loading() {
             self.applier.need_order();
         }
@@ -214,8 +217,7 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Opens a view of the store as of the last applied entry, and an encoder for its pages in the
-    /// store's format, or in `latest` if that is earlier. Returns `None` if that is not possible in this moment.
+    /// Opens a view of the store as of the last applied entry, and an encoder for its pages. The encoder uses the store's format, or `latest` if that is older. Returns `None` if no consistent view is possible right now, for example in the middle of an entry.
     pub fn open_snapshot(
         &mut self,
         reader: Reader,
@@ -236,20 +238,20 @@ impl<R> Replica<R> {
         self.persistence.continue_snapshot(store, &mut self.raft, &mut self.output, now_ms);
     }
 
-    /// Reads a chunk of a snapshot for a follower, unless the stores are in dispute.
+    /// Reads a chunk of a snapshot for a follower. The read is held back while the members' stores differ and no hash has a majority.
     pub(super) fn read_chunk(&mut self, request: SnapshotRead) {
         if let Some(request) = self.applier.admit_chunk(request) {
             self.persistence.read_chunk(request, &self.config.tuning.snapshots, &mut self.output);
         }
     }
 
-    /// Handles the leader's result of a comparison.
+    /// Handles the outcome of the leader's comparison of the store hashes.
     pub(super) fn take_verdict(&mut self, verdict: HashVerdict) {
         self.applier.adopt_alarm(verdict).for_each(|request| self.read_chunk(request));
         self.applier.check_own_hash(verdict, &mut self.output);
     }
 
-    /// Looks for damage in the files, and for differences between the stores.
+    /// Drives the checks for corruption in the files, and for differences between the members' stores.
     pub(super) fn look_for_damage(&mut self, now_ms: u64) {
         self.persistence.scrub_files(&self.config, &mut self.output, now_ms);
         let verdict = self.applier.compare_stores(&self.requests, context!(self), now_ms);
@@ -264,6 +266,7 @@ impl<R> Replica<R> {
         self.persistence.load_snapshot(index, &mut self.output);
     }
 
+    /// Loads a chunk of a snapshot file into the store, and requests the next one unless the load must wait.
     fn piece_read(&mut self, result: io::Result<Bytes>, now_ms: u64) {
         let load = |part| self.applier.load(part, &self.config, &mut self.output);
         match self.persistence.piece_read(result, load) {
@@ -280,7 +283,7 @@ impl<R> Replica<R> {
         self.continue_log(now_ms);
     }
 
-    /// Returns how far this server has come, while it loads its data or catches up.
+    /// Returns the progress of this server while it loads its data or catches up, and otherwise `None`.
     #[must_use]
     pub fn catch_up(&self) -> Option<CatchUp> {
         let is_behind = self.leadership.leader.is_some() && !self.is_current();
@@ -289,22 +292,22 @@ impl<R> Replica<R> {
         snapshot.or(is_behind.then_some(CatchUp::Applying(self.applier.applied().index)))
     }
 
-    /// Returns whether loading outruns the freeing of the replaced store. A small store goes on loading.
+    /// Returns whether loading a snapshot from the leader must pause, because the memory is full and the replaced store is not freed yet. While the new store is still small, loading continues.
     fn is_load_ahead(&self) -> bool {
         let pressure = self.capacity.pressure(Usage::of(self.store(), &self.raft, false));
         self.is_loading() && self.raft.is_installing() && pressure >= Pressure::Full
     }
 
-    /// Notes that a snapshot from the leader is durable and loaded into the store.
+    /// Completes the installation of a snapshot from the leader, which is now durable and loaded into the store.
     fn snapshot_installed(&mut self, meta: SnapshotMeta, now_ms: u64) {
-        // The snapshot may include the entries that this server's clients wait for.
+        // The snapshot may cover entries that this server's clients wait for. Those are never applied one by one here, so their outcome is unknown.
         self.requests.give_up_writes(&mut self.output);
         self.persistence.snapshot_installed();
         self.applier.snapshot_installed(&meta, &mut self.output);
         self.raft.snapshot_installed(meta, now_ms);
     }
 
-    /// Returns whether work is under way that ends by itself and may free memory.
+    /// Returns whether background work is in progress that will complete on its own and may free memory.
     pub(super) fn is_freeing(&self) -> bool {
         self.persistence.is_snapshotting()
             || self.applier.is_trimming()
@@ -312,27 +315,33 @@ impl<R> Replica<R> {
             || self.is_loading()
     }
 
-    /// Makes room on the disk and in memory, by the steps that need no entry in the log.
+    /// Frees disk space and memory by the steps that need no entry in the log, and reports shortages to the peers.
     pub(super) fn make_room(&mut self, now_ms: u64) {
         self.peers.expire_rooms(now_ms);
+
         let room = self.storage().log_room();
         if room < LogRoom::Enough {
             self.persistence.drop_retained_log(&mut self.raft);
         }
         self.persistence.make_room_for_snapshot(&mut self.raft);
+
         self.capacity.report_room(room, context!(self), now_ms);
         self.check_quota();
+
+        // The leader shortens the history by the memory that snapshots and backups pin on any member.
         let spared_bytes = self.capacity.note_spared(self.applier.store(), &self.peers);
         if std::mem::replace(&mut self.peers.own_profile.spared_bytes, spared_bytes) != spared_bytes
         {
             self.announce_profile();
         }
+
         if self.applier.has_shrunk(&self.capacity, &self.config) {
             self.persistence.want_snapshot();
         }
         if self.has_caught_up() {
             self.persistence.shrink_files(&mut self.raft, now_ms);
         }
+
         let pressure = self.pressure();
         let is_freeing = self.is_freeing();
         let is_trimming = self.applier.is_trimming();
@@ -343,7 +352,7 @@ impl<R> Replica<R> {
     }
 
     fn check_quota(&mut self) {
-        // A store that replays its log passes through sizes that it has long outgrown.
+        // The quota is enforced once the store has been within it. A store that replays its log passes through old, smaller sizes, which must not count.
         let is_current = self.has_caught_up()
             || self.is_leader() && self.applier.applied().term == self.leadership.term;
         if is_current && !self.applier.is_within_entry() {
@@ -351,8 +360,7 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Returns the first revision from which a watch can be resumed at another member in the next moments. The leader
-    /// may compact meanwhile, so that is later than the store's first event if a compaction is nearly due.
+    /// Returns the first revision from which a watch can still be resumed at another member in the near future. The leader may compact meanwhile, so this is later than the store's first event if a compaction is nearly due.
     #[must_use]
     pub fn first_lasting_event(&self, now_ms: u64) -> Revision {
         let limit_bytes =
@@ -362,12 +370,12 @@ impl<R> Replica<R> {
         foreseen.max(self.store().first_event())
     }
 
-    /// Leaves only the recent entries of the log in memory.
+    /// Evicts older log entries from memory. They are read from the disk if they are needed again.
     pub(super) fn evict_entries(&mut self) {
         self.raft.evict(self.log_memory_bytes());
     }
 
-    /// Returns the memory that applied entries may take.
+    /// Returns the memory budget for the recent entries of the log.
     fn log_memory_bytes(&self) -> usize {
         let parts = if self.is_memory_scarce() { 4 } else { 1 };
         self.config.tuning.snapshots.retained_bytes as usize / parts

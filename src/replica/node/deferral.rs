@@ -1,34 +1,31 @@
-//! Keeps new values out of the log while a snapshot must first free memory or disk space.
+//! Pauses puts across the cluster while a snapshot must first free memory or disk space.
 //!
 //! ```text
-//!   follower ── Profile: holds values ──> leader: refuses values if no majority takes them
-//!            <── Profile: holds values ──         so that the followers keep those of their clients
+//!   follower ── PeerInfo: pauses puts ──> leader: rejects puts if no majority accepts them
+//!            <── PeerInfo: pauses puts ──         so that the followers hold back their clients' puts
 //! ```
 //!
-//! An entry that a majority does not store would block the deletes and renewals behind it. So such a follower still
-//! takes the values that were on their way. If more come, the others commit without it, and it defers appends.
+//! An entry that no majority stores would block the deletes and lease renewals behind it. So a follower that pauses puts still accepts those that were already in flight. If more arrive, the other members can commit without this follower, and it drops the appends until it has space again.
 
 use super::Replica;
 use crate::raft::Message;
 use crate::replica::capacity::{Pressure, needed_room_of_batch};
 use crate::types::{Entry, EntryKind, LogRoom, Term};
 
-/// A follower that is short of space asks the leader to pause puts. Some are already in flight, and dropping them
-/// would block later deletes. So the follower still accepts one in this many parts of a WAL segment. The margin of
-/// the disk covers that.
+/// A follower that is short of space asks the leader to pause puts. Some are already in flight, and dropping them would block later deletes. So the follower still accepts puts up to the size of a WAL segment divided by this number. The safety margin of disk space covers that.
 const GRACE_PARTS: usize = 4;
 
-/// The appends since this follower has last had room.
+/// Tracks the appends that this follower has received since it began to pause puts.
 #[derive(Debug, Default)]
 pub(super) struct Deferral {
-    /// The size of the entries with values that it has taken.
+    /// The size of the entries with puts that it has still accepted.
     taken_bytes: usize,
-    /// The term in which it has dropped one.
+    /// The term in which it last dropped an append.
     dropped_in: Option<Term>,
 }
 
 impl<R> Replica<R> {
-    /// Returns whether new values must wait for a snapshot: of this server, of the leader, or of a majority.
+    /// Returns whether puts must wait for a snapshot to free space: on this server, on the leader, or on a follower that a majority needs.
     #[must_use]
     pub fn holds_values(&self) -> bool {
         self.peers.own_profile.holds_values
@@ -36,7 +33,7 @@ impl<R> Replica<R> {
             || self.leadership.leader.is_some_and(|leader| self.peers.holds_values(leader))
     }
 
-    /// Tells the peers if this server begins or ceases to hold values.
+    /// Notifies the peers when this server starts or stops pausing puts.
     pub(super) fn announce_holding(&mut self) {
         let holds = match self.is_leader() {
             true => self.awaits_room(self.requests.len_bytes()) || self.majority_awaits_room(),
@@ -47,25 +44,26 @@ impl<R> Replica<R> {
         }
     }
 
+    /// Returns whether this server must free memory or disk space before it can store more puts.
     fn awaits_room(&self, pending_bytes: usize) -> bool {
         self.pressure() == Pressure::Exceeded && self.is_freeing()
             || self.persistence.holds_values_back(pending_bytes)
     }
 
-    /// Returns whether the commit of a new value would need a follower that holds values.
+    /// Returns whether the commit of a put would need a follower that pauses puts.
     fn majority_awaits_room(&self) -> bool {
         let holds = |id| self.peers.holds_values(id);
         if !self.raft.configuration().voters.iter().copied().any(holds) {
             return false;
         }
 
-        // A follower that is behind needs its room for the entries that it lacks.
+        // A lagging follower does not count, because it needs its free space for the entries that it lacks.
         let takes_values =
             |id| self.peers.is_connected(id) && !holds(id) && self.raft.is_current(id);
         !self.raft.is_majority(|id| id == self.id || takes_values(id))
     }
 
-    /// Returns whether a message is dropped. The leader sends its entries again, once a probe is answered.
+    /// Decides whether to drop an append because this follower has no space for its puts, and returns true if so. The leader resends the entries once the follower responds to a probe.
     pub(super) fn defers(&mut self, message: &Message) -> bool {
         let Message::Append { term, prev, entries, .. } = message else { return false };
         if !self.awaits_room(0) {
@@ -73,7 +71,7 @@ impl<R> Replica<R> {
             return false;
         }
 
-        // Raft rejects an append behind a dropped one, which makes the leader probe.
+        // An append that follows a dropped one goes to Raft, which rejects it, so that the leader starts probing. The empty probes are then dropped until there is space.
         let last = self.raft.outline().last;
         if prev.index > last.index {
             return false;
@@ -94,6 +92,7 @@ impl<R> Replica<R> {
         false
     }
 
+    /// Returns the bytes of puts that this follower still accepts after it has asked for a pause.
     fn grace_bytes(&self) -> usize {
         let disk_bytes = self.storage().segment_bytes() as usize / GRACE_PARTS;
         match self.pressure() {

@@ -1,4 +1,4 @@
-//! Passes datagrams and push-pulls to gossip or to the life cycle, and executes the effects of gossip.
+//! Connects gossip to the replica: dispatches incoming datagrams and push-pull exchanges to gossip or to membership, and executes the effects of gossip.
 
 use bytes::Bytes;
 
@@ -35,7 +35,7 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Reports a living server with this server's name. One at the same address is its predecessor.
+    /// Logs a warning if `other` is a live server with this server's name. A server at the same address is ignored, because it is an earlier incarnation of this one.
     fn report_namesake(&mut self, other: &gossip::Member) {
         let local = &self.config.gossip.identity;
         let is_other = other.id != self.id && other.peer_addr != local.peer_addr;
@@ -53,7 +53,7 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Handles a peer's full gossip state, or its request to heal or to found. Returns the reply, or `None` to refuse.
+    /// Handles a push-pull request: a peer's full gossip state, a request to heal, or a query for bootstrapping. Returns the reply, or `None` to reject the request.
     pub fn push_pull_request(&mut self, from: String, bytes: &[u8], now_ms: u64) -> Option<Bytes> {
         match PushPull::decode(bytes) {
             PushPull::State(request) => {

@@ -1,4 +1,4 @@
-//! Passes each input and each message of a peer to the parts that it concerns.
+//! Dispatches each input and each peer message to the components of the replica that handle it.
 
 use super::Replica;
 use crate::raft::{self, ImpossibleMessage};
@@ -10,7 +10,7 @@ use crate::replica::message::PeerMessage;
 use crate::types::{Format, Index, NodeId, Profile};
 
 impl<R> Replica<R> {
-    /// Handles an event. [`advance`](Replica::advance) works out what follows from it.
+    /// Handles an input. The caller must then call [`advance`](Replica::advance), which processes its consequences.
     pub fn input(&mut self, input: Input, now_ms: u64) {
         match input {
             Input::Message(from, body) => {
@@ -77,7 +77,7 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Handles a message of Raft, or one about writes.
+    /// Handles a Raft message or a message about forwarded writes, and passes all others to `control_message`.
     fn message(&mut self, from: NodeId, message: PeerMessage, now_ms: u64) {
         match message {
             PeerMessage::Raft(message) => self.raft_message(from, message, now_ms),
@@ -114,11 +114,12 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Handles any other message. Some count only from the leader, from a member, or at the leader.
+    /// Handles a message that concerns neither Raft nor forwarded writes. Some are ignored unless they come from the leader or from a member, or unless this server leads.
     fn control_message(&mut self, from: NodeId, message: PeerMessage, now_ms: u64) {
         let is_from_leader = self.leadership.leader == Some(from);
         let is_leader = self.is_leader();
         let is_member = self.raft.configuration().contains(from);
+
         match message {
             PeerMessage::Leave { .. }
             | PeerMessage::Remove { .. }
@@ -153,8 +154,7 @@ impl<R> Replica<R> {
                 self.applier.hash_asked(from, Index(index), &self.requests, context!(self), now_ms)
             }
             PeerMessage::Hash(hash) => self.applier.hash_received(from, hash, context!(&self)),
-            // A verdict can make this member discard its data. So it asks Raft, which knows at once that a
-            // leader is deposed; `leadership` follows at the next `advance`.
+            // This message can make the member discard its data, so it must come from the current leader. Check with Raft directly, because `leadership` is updated only at the next `advance`.
             PeerMessage::Verdict(verdict) if self.raft.leadership().1 == Some(from) => {
                 self.take_verdict(verdict)
             }
@@ -196,7 +196,7 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Ends the exchange with a peer whose release is too old, and logs that once.
+    /// Stops exchanging messages with a peer whose release is too old, and logs that once.
     fn refuse_release(&mut self, peer: NodeId) {
         if self.peers.mark_outdated(peer) {
             self.event(Event::Outdated(self.name_of(peer)));
@@ -213,8 +213,9 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Handles a message that Raft has refused. A leader commits only entries that the follower has
-    /// acknowledged, so it reveals damage above the mark, which recovery takes for a crash.
+    /// Handles a message that Raft has rejected as impossible.
+    ///
+    /// A leader sends a follower only commit indexes that the follower has acknowledged. A commit index beyond the log therefore shows that entries were lost to corruption. Recovery cannot detect that beyond the end mark, where it looks like a torn write.
     fn impossible_message(&mut self, from: NodeId, error: ImpossibleMessage, now_ms: u64) {
         let members = &self.raft.configuration().members;
         let is_member = members.is_empty() || members.contains_key(&from);
@@ -226,7 +227,7 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Notes a further part of a message from `peer`, whose first part came `since_ms` ago.
+    /// Handles another part of an incomplete message from `peer`, whose first part arrived `since_ms` ago. A slow transfer still shows that the peer is alive.
     fn receiving(&mut self, peer: NodeId, since_ms: u64, now_ms: u64) {
         if !self.notice_pause(now_ms) {
             self.pace.link_took(since_ms, peer, now_ms);

@@ -1,27 +1,25 @@
-//! Describes the members for clients, and leaves out each address that is not confirmed.
+//! Builds the member lists that clients get, and omits each client address that is not confirmed.
 //!
-//! Clients call the addresses that a server names. The log of a copy has those of the real members, so a client of the
-//! copy would change the real cluster. `membership/links.rs` says which servers may be copies. The members themselves
-//! are always listed, because an operator must see a lost one, and needs its id to remove it.
+//! Clients call the addresses that a server lists. If a server runs on a copy of a member's data directory, its log has the addresses of the real members, so a client of the copy could change the real cluster. `membership/links.rs` decides which servers may be copies. The members themselves are always listed, because an operator must be able to see a lost member, and needs its id to remove it.
 
 use super::Replica;
 use crate::replica::status::ServerView;
 use crate::types::{Configuration, Member, NodeId, Seat};
 
 impl<R> Replica<R> {
-    /// Returns whether this server is displaced, and its move is not confirmed yet.
+    /// Returns whether this server is at an unconfirmed address, so that its data directory may be a copy of a running member's.
     #[must_use]
     pub fn may_be_copy(&self) -> bool {
         self.membership.links.is_unconfirmed(self.raft.configuration(), &self.config, &self.peers)
     }
 
-    /// Returns the members of the latest configuration, by id. Clients get the [listed](Replica::listed_servers) ones.
+    /// Returns the members of the latest configuration, ordered by id. For clients, use [`listed_servers`](Replica::listed_servers) instead.
     #[must_use]
     pub fn servers(&self) -> Vec<ServerView> {
         let configuration @ Configuration { voters, outgoing, members, .. } =
             self.raft.configuration();
 
-        // Until a move is confirmed, the log's addresses are dead, or lead from copies to their originals.
+        // While this server or the leader has an unconfirmed new address, use the addresses from gossip. Those in the log are either dead, or lead from a copied cluster to the original.
         let witnesses = self.leadership.leader.into_iter().chain([self.id]);
         let mut witnesses = witnesses.filter_map(|id| self.gossip.member(id));
         let is_moving = self.may_be_copy()
@@ -41,7 +39,7 @@ impl<R> Replica<R> {
         members.iter().map(view).collect()
     }
 
-    /// Returns the [servers](Replica::servers). One that clients must not call has an empty `rpc_addr`.
+    /// Returns the [servers](Replica::servers) as clients may see them. A member whose address is not confirmed has an empty `rpc_addr`.
     #[must_use]
     pub fn listed_servers(&self) -> Vec<ServerView> {
         let mut servers = self.servers();
@@ -53,7 +51,7 @@ impl<R> Replica<R> {
         servers
     }
 
-    /// Returns the [seats](Replica::seats). Those of the same members have no URLs for clients.
+    /// Returns the [member entries](Replica::seats) as clients may see them. A member whose address is not confirmed has no client URLs.
     #[must_use]
     pub fn listed_seats(&self) -> Vec<Seat> {
         let mut seats = self.seats();
@@ -74,7 +72,7 @@ impl<R> Replica<R> {
         seats
     }
 
-    /// Returns whether the lists for clients lack the address of a member.
+    /// Returns whether the member lists for clients omit the address of any member.
     pub(super) fn hides_addresses(&self) -> bool {
         let mut members = self.raft.configuration().members.keys();
         self.may_be_copy() && members.any(|id| !self.is_reached(*id))
@@ -86,7 +84,7 @@ impl<R> Replica<R> {
             return self.peers.has_link(id) && self.peers.profile_of(id).is_some();
         }
 
-        // A copy that has the settings of its original advertises that one's address to clients.
+        // A copy that runs with the settings of the original advertises the original's client address. So an unchanged address is confirmed only once another member has dialed this process.
         let configuration = self.raft.configuration();
         configuration.members[&id].rpc_addr != self.config.gossip.identity.rpc_addr
             || self.peers.is_dialed(configuration)

@@ -1,4 +1,4 @@
-//! Lends the replica to its [`Membership`], and offers that to the service.
+//! The replica's membership API for the service: leadership transfers, shutdown, removals, forced recovery and etcd's member calls. Each call runs [`Membership`] with access to the rest of the replica.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,7 @@ use crate::types::{
 };
 
 impl<R> Replica<R> {
-    /// Makes one call of the membership, and executes its effects.
+    /// Runs `call` on the membership component, and then executes the effects that it has requested.
     pub(super) fn with_membership<T>(
         &mut self,
         now_ms: u64,
@@ -65,23 +65,23 @@ impl<R> Replica<R> {
         self.membership.lifecycle.cluster()
     }
 
-    /// Returns whether a server has no vote, and is known to want none.
+    /// Returns whether a server has no vote, and is known to have the setting `non-voter`.
     pub(super) fn is_non_voter(&self, id: NodeId) -> bool {
         self.peers.is_non_voter(id, self.raft.configuration())
     }
 
-    /// Returns whether the data is a restored copy. Its Raft must not run.
+    /// Returns whether the data was restored from a backup and belongs to no cluster yet. Raft must not run in that state.
     pub(super) fn is_restored(&self) -> bool {
         self.config.start.restored.is_some()
     }
 
-    /// Returns the reason why this server has no cluster, or none of its data.
+    /// Returns the reason why this server has no cluster yet, or has not received its cluster's data.
     #[must_use]
     pub fn waiting(&self) -> Option<&Waiting> {
         self.membership.lifecycle.waiting()
     }
 
-    /// Returns what the usual advice for a missing majority leaves out for this server, or what a ready one lacks.
+    /// Returns the special situation of this server that needs its own advice, if any. A ready server may have one too, such as an incomplete member list.
     #[must_use]
     pub fn caveat(&self) -> Option<Caveat> {
         match self.unready() {
@@ -91,8 +91,7 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Names the servers whose release is too old. Without any, returns the text of that caveat, or else of the reason
-    /// why this server waits.
+    /// Returns the troubleshooting advice for this server. In order of precedence, that is about peers whose release is too old, about its [special situation](Replica::caveat), or about the reason why it has no cluster.
     #[must_use]
     pub fn advice(&self) -> Option<String> {
         let flags = &self.config.settings.flag_names;
@@ -104,13 +103,13 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Returns whether this restored server has waited in vain for a majority that only its settings name.
+    /// Returns whether this restored server has timed out waiting for a majority, where the expected members come only from its settings and not from the restore.
     pub(crate) fn is_outnumbered(&self) -> bool {
         self.membership.lifecycle.is_outnumbered()
             && self.config.start.restored.as_ref().is_some_and(|copy| copy.listed == 0)
     }
 
-    /// Returns the answer to a dial from another cluster, if this cluster has replaced that one.
+    /// Returns the response that fences a dialing member of another cluster, if this cluster has replaced that one.
     #[must_use]
     pub fn predecessor_for(&self, dial: &ForeignDial) -> Option<Predecessor> {
         predecessor_for(dial, &self.raft.configuration().roster)
@@ -121,19 +120,19 @@ impl<R> Replica<R> {
         self.membership.neighbours.former_members(now_ms)
     }
 
-    /// Returns the members of other clusters that answer at the address of a seed or a member.
+    /// Returns the members of other clusters that respond at the address of a seed or a member.
     pub fn neighbours(&self, now_ms: u64) -> impl Iterator<Item = &Neighbour> {
         self.membership.neighbours.answering(now_ms)
     }
 
-    /// Returns the members at whose addresses a restored cluster keeps answering, with that cluster.
+    /// Returns the members whose addresses are now used by another, restored cluster, each with the id of that cluster.
     #[must_use]
     pub fn taken_addresses(&self, now_ms: u64) -> BTreeMap<NodeId, ClusterId> {
         self.membership.neighbours.taken_addresses(now_ms)
     }
 }
 
-/// Transfers, stops and removals.
+/// Leadership transfers, shutdown and removals.
 impl<R> Replica<R> {
     /// Transfers leadership to `to`, or else to the best successor that is not stopping. Returns the target.
     ///
@@ -151,7 +150,7 @@ impl<R> Replica<R> {
     /// [`Replica::transfer_leadership`] does. Returns that leader, for [`Replica::is_transferred`].
     ///
     /// # Errors
-    /// When no leader takes the request, or there is no valid target.
+    /// When no leader accepts the request, or there is no valid target.
     pub fn request_transfer(
         &mut self,
         to: Option<NodeId>,
@@ -166,14 +165,14 @@ impl<R> Replica<R> {
         self.leadership.leader.is_some_and(|leader| to.map_or(leader != from, |to| leader == to))
     }
 
-    /// Tells the peers that this server shuts down.
+    /// Notifies the peers that this server is shutting down, so that it is not chosen as the next leader.
     pub(crate) fn announce_stop(&mut self) {
         if !std::mem::replace(&mut self.peers.own_profile.is_draining, true) {
             self.announce_profile();
         }
     }
 
-    /// Tells the peers whether this server is fit for the leadership that its priority asks for.
+    /// Notifies the peers whether this server wants to lead: it has a leader priority, is ready, and its disk is not slow.
     pub(super) fn announce_fitness(&mut self) {
         let wants = self.peers.own_profile.leader_priority > 0
             && self.is_serving()
@@ -183,7 +182,7 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Tells the peers which servers this leader refuses.
+    /// Notifies the peers when the set of joining servers that this leader rejects as unexpected changes.
     pub(super) fn announce_refusals(&mut self) {
         if self.peers.own_profile.unexpected != self.membership.unexpected {
             self.peers.own_profile.unexpected.clone_from(&self.membership.unexpected);
@@ -191,21 +190,20 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Sends this server's changed profile to all connected peers.
+    /// Sends this server's current peer info to all connected peers.
     pub(crate) fn announce_profile(&mut self) {
         self.with_membership(self.pace.now_ms(), |membership, cx| {
             membership.links.announce_profile(cx)
         });
     }
 
-    /// Refuses new requests and transfers leadership. [`Replica::is_drained`] reports the end.
+    /// Starts a graceful shutdown: rejects new requests and transfers leadership. [`Replica::is_drained`] reports when the process may exit.
     pub(crate) fn stop(&mut self, now_ms: u64) {
         self.announce_stop();
         self.with_membership(now_ms, |membership, cx| membership.departures.stop(cx));
     }
 
-    /// Returns whether all requests are answered, all applied entries are durable, the end of the log is
-    /// marked, and a leader with other voters has stepped down.
+    /// Returns whether a graceful shutdown is complete: all requests have their responses, all applied entries are durable, the log's end mark is written, and this server no longer leads unless it is the only voter.
     #[must_use]
     pub fn is_drained(&self) -> bool {
         let alone = self.raft.configuration().voters.len() <= 1;
@@ -216,17 +214,15 @@ impl<R> Replica<R> {
             && (alone || !self.is_leader())
     }
 
-    /// Asks to be removed from the cluster for good. Returns whether that is done. Until then, the
-    /// call must be repeated within a second, or the request expires. A removal may go on even so.
+    /// Requests the permanent removal of this server from the cluster. Returns whether the removal is complete. Until then, the call must be repeated within a second, or the request expires. A removal that has begun may still complete.
     ///
     /// # Errors
-    /// When there is no cluster to leave, or too few voters would remain. With `is_forced`, one is
-    /// enough.
+    /// When there is no cluster to leave, or too few voters would remain. With `is_forced`, one remaining voter is enough.
     pub fn leave(&mut self, is_forced: bool, now_ms: u64) -> Result<bool, LeaveError> {
         self.with_membership(now_ms, |membership, cx| membership.departures.leave(is_forced, cx))
     }
 
-    /// Withdraws the request to remove `member`, or this server. A removal that has begun goes on.
+    /// Withdraws the request to remove `member`, or this server if `None`. A removal that has begun continues.
     pub fn stay(&mut self, member: Option<NodeId>) {
         let id = member.unwrap_or(self.id);
         self.with_membership(self.pace.now_ms(), |membership, cx| {
@@ -238,15 +234,14 @@ impl<R> Replica<R> {
     /// the caller must repeat the call within a second.
     ///
     /// # Errors
-    /// When no leader takes the request, the member is alive, or too few voters would remain.
+    /// When no leader accepts the request, the member is alive, or too few voters would remain.
     pub fn remove(&mut self, id: NodeId, is_forced: bool, now_ms: u64) -> Result<bool, LeaveError> {
         self.with_membership(now_ms, |membership, cx| {
             membership.departures.remove(id, is_forced, cx)
         })
     }
 
-    /// Returns whether `id` is this server, is alive as far as gossip knows, or has lately stored
-    /// entries of this leader.
+    /// Returns whether `id` is this server, is alive according to gossip, or has recently stored entries of this leader.
     #[must_use]
     pub fn is_alive(&self, id: NodeId, now_ms: u64) -> bool {
         id == self.id || is_alive(id, &self.gossip, &self.raft, now_ms)
@@ -255,8 +250,7 @@ impl<R> Replica<R> {
 
 /// The recovery from a lost majority.
 impl<R> Replica<R> {
-    /// Asks the peers whether a new cluster may be forced from this member. The caller repeats this several times a
-    /// second, until it returns the verdict. Nothing changes.
+    /// Asks the peers whether a forced recovery may create a new cluster from this member's data. This is a dry run, which changes nothing. The caller repeats it several times per second, until it returns a result.
     pub fn plan_recovery(&mut self, now_ms: u64) -> Option<Result<RecoveryPlan, Objection>> {
         let verdict = self.with_membership(now_ms, Membership::plan_recovery)?;
         let revision = self.has_caught_up().then(|| self.store().revision().0);
@@ -267,9 +261,9 @@ impl<R> Replica<R> {
         )
     }
 
-    /// Objects if a force would fail, or would lack entries that this member has only in memory.
+    /// Checks that a forced recovery could succeed on this member's files, and would not lose entries that are only in memory.
     fn check_own_files(&self) -> Result<(), Objection> {
-        // This is the least that it needs. If the disk fills all the same, the member runs as before.
+        // This is a lower bound on the space that the recovery needs. If the disk fills up anyway, the member keeps running as before.
         let needed_bytes = self.store().payload_bytes() as u64 + self.storage().segment_bytes();
         let disk = self.persistence.disk_use();
 
@@ -287,9 +281,9 @@ impl<R> Replica<R> {
     }
 }
 
-/// The members of etcd's API.
+/// The member list and the member changes of etcd's API.
 impl<R> Replica<R> {
-    /// Returns the members and the reservations of the latest configuration, by member id.
+    /// Returns the member entries of the latest configuration, ordered by member id. They include members that were added but have not started.
     #[must_use]
     pub fn seats(&self) -> Vec<Seat> {
         seats(self.raft.configuration(), &self.peers)
@@ -306,15 +300,14 @@ impl<R> Replica<R> {
         self.membership.seating.new_member_id()
     }
 
-    /// Asks the leader, if there is one, for a change. It gives no answer while it is busy with another,
-    /// so the caller repeats this until there is an [outcome](Replica::outcome_of).
+    /// Asks the leader, if there is one, for a membership change. The leader does not respond while it is busy with another change, so the caller repeats this until there is an [outcome](Replica::outcome_of).
     pub fn ask_for_change(&mut self, change: &mut MemberChange, now_ms: u64) {
         self.with_membership(now_ms, |membership, cx| {
             membership.seating.ask(change, &membership.departures, cx)
         });
     }
 
-    /// Returns whether a change is committed, or the last request for it was refused.
+    /// Returns `Ok` if a change is committed, an error if the last request for it was rejected, and `None` while it is pending.
     #[must_use]
     pub fn outcome_of(&self, change: &MemberChange) -> Option<Result<(), ChangeRefusal>> {
         self.membership.outcome_of(change, self.id, &self.applier.applied().configuration)

@@ -1,4 +1,4 @@
-//! Admits requests: those of this server's clients, and those that followers pass on.
+//! Admits or rejects requests: those of this server's clients, and the writes that followers forward.
 
 use bytes::Bytes;
 
@@ -13,11 +13,10 @@ use crate::replica::requests::{Batch, Waiter};
 use crate::types::{Command, EncodedTxn, LogRoom, NodeId, UserId, are_renewals};
 
 impl<R> Replica<R> {
-    /// Decides whether a client's write may be requested now, beside `admitted_bytes` of unanswered ones like it.
-    /// If all writes of its kind would be refused, it never waits, so that its client learns the cause at once.
+    /// Decides whether a client's write may be requested now. `admitted_bytes` is the size of the writes from the same service queue that still await their response. A write that would be rejected anyway never waits, so that its client gets the error at once.
     ///
     /// # Errors
-    /// When the write must wait. Any call of [`advance`](Replica::advance) may end that.
+    /// When the write must wait. The caller should try again after each call of [`advance`](Replica::advance).
     pub fn admit_write(
         &self,
         kind: WriteKind,
@@ -37,7 +36,7 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Returns the size of the unanswered writes of a kind at which further ones wait for a backlog.
+    /// Returns the size of the outstanding writes of a kind at which more such writes must wait.
     #[must_use]
     pub fn share_bytes(&self, kind: WriteKind, now_ms: u64) -> usize {
         self.requests.flow().share_bytes(&self.conditions(kind, now_ms))
@@ -56,22 +55,24 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Handles a client's write. The caller bounds the number of those that were not [admitted](Replica::admit_write).
+    /// Queues a client's write, or rejects it. The write should have been [admitted](Replica::admit_write); the caller must bound the number of those that were not.
     pub fn request_write(&mut self, reply: R, command: Command, now_ms: u64) {
         if let Some(leader) = self.delegate_for(&command) {
             return self.requests.delegate(leader, reply, &command, &mut self.output, now_ms);
         } else if let Some(reason) = self.sends_away() {
             return self.output.send_away(vec![reply], reason);
         }
+
         let needed = || needed_room(self.store(), &command);
         let over_quota = || {
             let store = self.store();
             let is_refused = self.capacity.lacks_quota(store, now_ms) && grows(store, &command);
             is_refused.then_some(Failure::MemoryFull)
         };
+
         match self.refuses_write(needed, now_ms).or_else(over_quota) {
             None => self.requests.write(reply, &command, now_ms),
-            // This server still takes deletes, and the others take new values.
+            // Only this server's disk is full. It still accepts deletes, but the client should send puts to another member.
             Some(Failure::DiskFull) if self.capacity.is_full_alone(&self.rooms()) => {
                 self.output.send_away(vec![reply], Unready::DiskFull);
             }
@@ -79,7 +80,7 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Does the same for a transaction that is encoded already.
+    /// Like [`request_write`](Replica::request_write), for a transaction that is already encoded.
     pub fn request_txn(&mut self, reply: R, txn: EncodedTxn<'_>, now_ms: u64) {
         match self.takes_any_write(now_ms) {
             true => self.requests.write_txn(reply, txn, now_ms),
@@ -87,8 +88,7 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Does the same for encoded commands of one user, each with its reply handle. The server must
-    /// [take any write](Replica::takes_any_write). No command may renew a lease or copy a value.
+    /// Queues the already encoded commands of one user, with one reply handle for each. The server must [accept any write](Replica::takes_any_write). No command may renew a lease or copy an existing value.
     pub fn request_group(
         &mut self,
         replies: Vec<R>,
@@ -100,7 +100,7 @@ impl<R> Replica<R> {
         self.requests.write_group(replies, user, commands, now_ms);
     }
 
-    /// Returns whether a requested write would be queued here, whatever its command.
+    /// Returns whether this server would queue any write now, so that the caller need not inspect the command.
     #[must_use]
     pub fn takes_any_write(&self, now_ms: u64) -> bool {
         self.storage().log_room() >= LogRoom::Deletes
@@ -109,7 +109,7 @@ impl<R> Replica<R> {
             && !self.capacity.lacks_quota(self.store(), now_ms)
     }
 
-    /// Handles a client's linearizable read. [`Answer::Serve`](crate::replica::Answer::Serve) answers it.
+    /// Handles a client's linearizable read. [`Answer::Serve`](crate::replica::Answer::Serve) signals when it may be served.
     pub fn request_read(&mut self, reply: R, now_ms: u64) {
         if self.is_stopping() {
             self.output.fail(vec![reply], Failure::ShuttingDown);
@@ -120,12 +120,12 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Notes a client's stale read, so that its next ones find the latest writes.
+    /// Records a client's stale read. For a while, this follower then asks the leader to send commit notifications at once, so that later stale reads see recent writes.
     pub fn note_stale_read(&mut self, now_ms: u64) {
         self.requests.note_stale_read(now_ms);
     }
 
-    /// Returns the leader if it must answer this command.
+    /// Returns the leader if this command is to be delegated to it, because this server's log has no space even for deletes.
     fn delegate_for(&self, command: &Command) -> Option<NodeId> {
         if self.storage().log_room() >= LogRoom::Deletes || self.is_stopping() {
             return None;
@@ -133,7 +133,7 @@ impl<R> Replica<R> {
         self.requests.delegate_for(command, self.store(), &self.leadership, &self.peers)
     }
 
-    /// Returns the failure with which a new write is refused, if any, apart from the quota.
+    /// Returns the failure with which a new write must be rejected, if any. `needed` computes the log space that the write needs. The quota is not checked here.
     fn refuses_write(&self, needed: impl Fn() -> LogRoom, now_ms: u64) -> Option<Failure> {
         let rooms = self.rooms();
         if self.is_stopping() {
@@ -150,7 +150,7 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Returns the same for the commands of a follower. Those that must wait do so at that follower.
+    /// Returns the failure with which a follower's forwarded commands must be rejected, if any. Commands that would have to wait are rejected too, so that they wait at the follower.
     fn refuses_batch(&self, is_renewal: bool, commands: &Bytes, now_ms: u64) -> Option<Failure> {
         if !self.is_leader() {
             return Some(Failure::NoLeader);
@@ -158,18 +158,19 @@ impl<R> Replica<R> {
 
         let needed = || needed_room_of_batch(self.store(), commands);
         match self.refuses_write(needed, now_ms) {
-            // The follower sends the batch again, until the next leader takes it.
+            // Only this leader's disk is full, so it will transfer leadership. `NoLeader` makes the follower resend the batch until the next leader accepts it.
             Some(Failure::DiskFull) if self.capacity.is_full_alone(&self.rooms()) => {
                 return Some(Failure::NoLeader);
             }
             Some(failure) => return Some(failure),
             None => {}
         }
+
         if self.exceeds_quota(self.pending_bytes()) && batch_grows(self.store(), commands) {
             return Some(Failure::MemoryFull);
         }
 
-        // Only a batch that might have to wait is decoded.
+        // `needed` decodes the batch, so it is called only if puts would have to wait.
         let wait_of =
             |kind| self.requests.flow().admit(kind, 0, &self.conditions(kind, now_ms)).err();
         let reason = if is_renewal {
@@ -183,7 +184,7 @@ impl<R> Replica<R> {
         })
     }
 
-    /// Queues a batch of writes that a follower forwarded, or refuses it.
+    /// Queues a batch of writes that a follower forwarded, or rejects it.
     pub(super) fn forward_received(
         &mut self,
         from: NodeId,
@@ -204,14 +205,13 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Queues a command that a follower delegates, or refuses it.
+    /// Queues a command that a follower delegates, or rejects it.
     pub(super) fn delegate_received(&mut self, from: NodeId, id: u64, command: Bytes, now_ms: u64) {
         let failure = self.refuses_batch(false, &command, now_ms);
         self.requests.write_delegated((from, id), command, failure, &mut self.output, now_ms);
     }
 
-    /// Handles the refusal of a forwarded batch. A full leader may still accept those of its writes that
-    /// need less room.
+    /// Handles the leader's rejection of a forwarded batch. A full leader may still accept those writes of the batch that need less space, so they are admitted again one by one.
     pub(super) fn forward_refused(&mut self, from: NodeId, id: u64, failure: Failure, now_ms: u64) {
         let refused = self.requests.forward_refused(from, id, failure, context!(self), now_ms);
         let Some(batch) = refused else { return };
@@ -219,6 +219,7 @@ impl<R> Replica<R> {
             let has_growth = batch_grows(self.store(), &batch.commands());
             self.capacity.leader_refused(has_growth, now_ms + REFUSED_PAUSE_MS);
         } else if failure == Failure::DiskFull {
+            // The leader's log has less space than the batch needs. Record the next lower level.
             let room = match needed_room_of_batch(self.store(), &batch.commands()) {
                 LogRoom::Reserved => {
                     return self.requests.fail(batch.into_waiters(), failure, &mut self.output);
@@ -228,18 +229,18 @@ impl<R> Replica<R> {
             };
             room_received(&mut self.peers, from, room, now_ms);
         }
+
         self.request_again(batch, failure, now_ms);
     }
 
-    /// Admits the queued writes of this server's clients again, and refuses those of others.
+    /// Admits the queued writes of this server's clients again, and rejects those that followers have forwarded.
     pub(super) fn request_queued_again(&mut self, now_ms: u64) {
         for batch in self.requests.take_queued() {
             self.request_again(batch, Failure::NoLeader, now_ms);
         }
     }
 
-    /// Admits the writes of this server's clients in a batch again, one by one. Those that must wait return to the
-    /// service. Those of others get `failure`.
+    /// Admits the writes of this server's clients in `batch` again, one by one. A write that must wait fails as overloaded, which returns it to the service's queue. The writes of other requesters get `failure`.
     fn request_again(&mut self, batch: Batch<R>, failure: Failure, now_ms: u64) {
         for (waiter, command) in batch.into_commands() {
             let Waiter::Local(reply) = waiter else {

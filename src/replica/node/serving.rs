@@ -1,9 +1,9 @@
-//! Says whether this server can serve, and why not. Probes, the status and calls all ask here.
+//! Decides whether this server can serve clients, and if not, why. Health probes, the status and calls all use this one decision.
 //!
 //! ```text
 //!   ready ──────── calls are served
 //!   not ready ──┬─ calls wait, and fail after a while     no other server is known to do better
-//!               └─ calls and streams are sent away        the others may serve them
+//!               └─ calls and streams are rejected         another member may serve them
 //! ```
 //!
 //! Until a member has caught up after its start, and while a snapshot replaces its data, it treats calls as follows:
@@ -31,11 +31,12 @@ impl<R> Replica<R> {
     pub fn unready(&self) -> Option<Unready> {
         let applied = &self.applier.applied().configuration;
         let is_leader = self.is_leader();
-        // The end of a joint change needs the votes of the outgoing voters, not those of the incoming ones.
+        // During a joint configuration, a server counts as a voter only if it is in both voter sets. Leaving the joint configuration still needs the votes of the outgoing voters.
         let votes = || {
             applied.voters.contains(&self.id)
                 && (!applied.is_joint() || applied.outgoing.contains(&self.id))
         };
+
         Some(if self.is_stopping() {
             Unready::Stopping
         } else if self.is_restored() {
@@ -69,41 +70,40 @@ impl<R> Replica<R> {
         self.unready().is_none()
     }
 
-    /// Returns whether this server belongs to a cluster with a leader, and has that cluster's first data. Clients of a
-    /// starting server wait for that.
+    /// Returns whether this server belongs to a cluster with a leader, and has that cluster's initial data. A starting server holds client connections until then.
     #[must_use]
     pub fn has_arrived(&self) -> bool {
         self.leadership.leader.is_some()
             && !matches!(self.sends_away(), Some(Unready::NotAdmitted | Unready::Restored))
     }
 
-    /// Returns whether readiness probes pass. A lone restored server passes them without serving, because the
-    /// operator waits for that before starting the members that it needs.
+    /// Returns whether readiness probes pass. A restored server that has timed out waiting for a majority passes them although it does not serve. An operator waits for its readiness before starting the other members, so the two would otherwise wait for each other.
     #[must_use]
     pub fn is_ready(&self) -> bool {
         self.unready().is_none_or(|it| it == Unready::Restored && self.is_outnumbered())
     }
 
-    /// Returns the reason why new requests are sent to other servers, if they are.
+    /// Returns the reason why new requests are rejected so that their clients try another member, or `None` if they are accepted.
     #[must_use]
     pub fn sends_away(&self) -> Option<Unready> {
-        // Each request asks. Every reason below needs one of these.
+        // This runs for each request, so cheap checks come first. Each reason for a rejection below implies one of these conditions.
         let has_outage = self.requests.is_stalled()
             || self.requests.is_undelivered()
             || self.requests.lacks_majority()
             || self.storage().log_room() < LogRoom::Deletes
             || self.is_restored()
             || !self.is_admitted();
+
         has_outage.then(|| self.unready())?.filter(|reason| match reason {
             Unready::NotAdmitted => !self.requests.awaits_first_entry(),
             Unready::Stalled | Unready::Undelivered | Unready::Restored => true,
             Unready::Outdated => true,
             Unready::NoMajority => self.requests.has_given_majority_up(),
-            // A log with room for deletes still follows the leader, and only new values are refused.
+            // While the log has space for deletes, it still follows the leader, and only puts are rejected.
             Unready::DiskFull => {
                 self.storage().log_room() < LogRoom::Deletes || self.requests.is_stalled()
             }
-            // Once the others commit without this server, the reason is `Stalled`.
+            // A hung disk alone rejects no calls. Once the other members commit without this server, the reason becomes `Stalled`, which does.
             Unready::DiskHung => false,
             Unready::Stopping | Unready::NoLeader | Unready::CatchingUp | Unready::NotVoting => {
                 false
@@ -111,21 +111,19 @@ impl<R> Replica<R> {
         })
     }
 
-    /// Returns the same for stale reads and open streams. Without a majority they stay, because no other
-    /// server is known to have later data.
+    /// Like [`sends_away`](Replica::sends_away), for stale reads and open streams. These are not rejected for lack of a majority, because no other server is known to have newer data.
     #[must_use]
     pub fn sends_readers_away(&self) -> Option<Unready> {
         self.sends_away().filter(|it| ![Unready::Restored, Unready::NoMajority].contains(it))
     }
 
-    /// Returns the time since which this server reaches no majority of the voters.
+    /// Returns the time since which this server has been unable to reach a majority of the voters.
     #[must_use]
     pub fn majority_missing_since_ms(&self) -> Option<u64> {
         self.requests.majority_missing_since_ms()
     }
 
-    /// Returns whether this server has no leader, and refuses members that might provide one.
-    /// The advice for a lost majority would make a second cluster beside theirs.
+    /// Returns whether this server has no leader, and rejects members whose release is too old. Those may still have a leader, so following the advice for a lost majority would create a second cluster.
     fn is_cut_off_by_release(&self) -> bool {
         self.leadership.leader.is_none() && !self.outdated_servers().is_empty()
     }
@@ -134,8 +132,7 @@ impl<R> Replica<R> {
         self.is_leader() || self.raft.configuration().contains(self.id)
     }
 
-    /// Returns whether a living majority has begun to elect a leader. Its disks may be slower than any that
-    /// this server has measured.
+    /// Returns whether an election is in progress and a majority of the voters is alive. Calls then keep waiting, because the voters' disks may be slower than any that this server has measured.
     #[must_use]
     pub fn is_electing(&self, now_ms: u64) -> bool {
         let voters = &self.raft.configuration().voters;
@@ -147,7 +144,7 @@ impl<R> Replica<R> {
             && voters.iter().filter(is_alive).count() > voters.len() / 2
     }
 
-    /// Updates the evidence, and sends the clients of waiting requests away if this server cannot serve them.
+    /// Re-evaluates whether this server can serve. If it cannot, rejects the waiting requests, so that their clients try another member.
     pub(super) fn judge_serving(&mut self, now_ms: u64) {
         let is_dead = |id| self.gossip.member(id).is_some_and(|it| it.state == State::Dead);
         let had_majority = !self.requests.lacks_majority();
@@ -155,6 +152,7 @@ impl<R> Replica<R> {
         if had_majority && self.requests.lacks_majority() {
             self.caveat().into_iter().for_each(|caveat| self.event(Event::Caveat(caveat)));
         }
+
         let reason = self.sends_away();
         if let Some(reason) = reason {
             self.requests.send_waiting_away(reason, &mut self.output);
@@ -165,8 +163,7 @@ impl<R> Replica<R> {
         self.requests.report_outage(reason, &mut self.output);
     }
 
-    /// Asks a leader that gets no writes of this server to hand over to a third voter. The fault may be
-    /// at either end, so this server neither takes over nor asks often.
+    /// Asks the leader to transfer leadership to a third voter, because this server's forwarded writes do not reach it. The fault may be at either end of the link, so this server does not take over itself, and asks only rarely.
     fn ask_for_another_leader(&mut self, now_ms: u64) {
         let Some(leader) = self.leadership.connected_leader(&self.peers) else { return };
         let is_third = |id: &&NodeId| **id != leader && self.peers.is_connected(**id);

@@ -1,7 +1,6 @@
-//! Answers the questions of the service and the driver about a replica.
+//! The replica's accessors for the service and the driver: its status, its store, its memory use, and the reports of the other members.
 //!
-//! No answer reports a store that is being recovered. The commit index is not on disk, so a restarted
-//! member names a revision only once it has caught up with a leader.
+//! The status never exposes a store that is being recovered. The commit index is not on disk, so the store of a restarted member may be behind what clients have seen. The member therefore reports a revision only once it has caught up with a leader.
 
 use bytes::Bytes;
 
@@ -17,7 +16,7 @@ use crate::store::{Store, StoreReads, Version};
 use crate::types::{Format, Lease, NodeId, QuotaState, Timing};
 use crate::{gossip, raft};
 
-/// The size of the unapplied writes that cannot change the cost of a transaction by much.
+/// Unapplied writes up to this size are too small to change the estimated cost of a transaction by much.
 const FEW_PENDING_BYTES: usize = 16 << 10;
 
 impl<R> Replica<R> {
@@ -66,18 +65,18 @@ impl<R> Replica<R> {
         self.store().get(key)
     }
 
-    /// Returns the store. While it is being loaded from a snapshot, it holds a part of that.
+    /// Returns the store. While a snapshot is being loaded, the store holds only a part of the data.
     #[must_use]
     pub fn store(&self) -> &Store {
         self.applier.store()
     }
 
-    /// Returns the store, to read ranges and views of it.
+    /// Returns a handle for reading ranges and views of the store.
     pub fn reader(&mut self) -> StoreReads<'_> {
         self.applier.reader().into()
     }
 
-    /// Returns the store to tests and to the simulator, which change it outside the log.
+    /// Returns the store mutably, so that tests and the simulator can corrupt it outside the log.
     pub fn tamper_with_store(&mut self) -> &mut Store {
         self.applier.reader()
     }
@@ -111,9 +110,7 @@ impl<R> Replica<R> {
         self.requests.is_current(&self.leadership)
     }
 
-    /// Returns whether this replica has caught up with a leader since it started, and is not
-    /// replacing its store with a snapshot. Otherwise the store may miss entries of its own log,
-    /// and cannot serve even a stale read. A restored copy has no log.
+    /// Returns whether this replica has caught up with a leader since it started, and is not replacing its store with a snapshot. Otherwise the store may lack entries of its own log, and cannot serve even a stale read. Restored data has no log, so it counts as caught up once its wait for a majority has timed out.
     #[must_use]
     pub fn has_caught_up(&self) -> bool {
         self.requests.has_caught_up(&self.raft) && self.store().is_ordered()
@@ -151,13 +148,13 @@ impl<R> Replica<R> {
         self.applier.is_corrupt()
     }
 
-    /// Returns the present timeouts.
+    /// Returns the current timeouts, which adapt to the measured latencies.
     #[must_use]
     pub fn timing(&self) -> &Timing {
         self.raft.timing()
     }
 
-    /// Returns the parts of this server that are slow.
+    /// Returns whether this server's disk or one of its links is slow, with the measured latencies.
     #[must_use]
     pub fn slowness(&self) -> Slowness {
         self.pace.slowness()
@@ -177,18 +174,18 @@ impl<R> Replica<R> {
 
 /// The format of the store.
 impl<R> Replica<R> {
-    /// Takes the next step to finish the upgrade. The caller repeats this for as long as it waits.
+    /// Takes the next step to finalize the upgrade. The caller repeats the call for as long as it waits for the result.
     pub fn finish_upgrade(&mut self, now_ms: u64) -> Finishing {
         self.applier.finish_upgrade(&mut self.requests, context!(self), now_ms)
     }
 
-    /// Returns the format that a program must know to open this server's data directory.
+    /// Returns the data format that a release must support to open this server's data directory.
     #[must_use]
     pub fn stored_format(&self) -> Format {
         self.store().format().max(self.storage().log_format().unwrap_or(Format::FIRST))
     }
 
-    /// Returns the latest format that this server knows.
+    /// Returns the latest data format that this server supports.
     #[must_use]
     pub fn latest_format(&self) -> Format {
         self.config.tuning.latest_format
@@ -219,13 +216,13 @@ impl<R> Replica<R> {
         name.cloned().unwrap_or_else(|| format!("the server {id}"))
     }
 
-    /// Returns the latest format to which the log may have an upgrade.
+    /// Returns the highest format that the store may reach through an upgrade that is logged, proposed or automatic.
     pub(super) fn reachable_format(&self) -> Format {
         self.stored_format().max(self.applier.proposed_format()).max(Format::AUTOMATIC)
     }
 }
 
-/// The room in memory and on disk.
+/// Memory and disk capacity.
 impl<R> Replica<R> {
     pub(super) fn usage(&self) -> Usage {
         Usage::of(self.store(), &self.raft, self.is_loading())
@@ -245,24 +242,24 @@ impl<R> Replica<R> {
         self.usage().own_bytes()
     }
 
-    /// Returns the memory that counts against the limit, without the history, which gives way to new values.
+    /// Returns the memory that counts against the limit, excluding the history, which can be compacted to make space for puts.
     #[must_use]
     pub fn occupied_memory_bytes(&self) -> usize {
         self.capacity.occupied_bytes(self.store(), self.usage())
     }
 
-    /// Returns the memory at which new values are refused.
+    /// Returns the memory limit, at which puts are rejected.
     #[must_use]
     pub fn max_memory_bytes(&self) -> usize {
         self.config.max_memory_bytes
     }
 
-    /// Returns whether the memory has no room for new values in this moment.
+    /// Returns whether there is no memory for another put right now.
     pub(super) fn lacks_memory(&self, now_ms: u64) -> bool {
         self.capacity.lacks_memory(self.store(), self.usage(), self.pending_bytes(), now_ms)
     }
 
-    /// Returns the size of the writes that are admitted and not applied, with a part of the values that they may copy.
+    /// Returns the size of the writes that are admitted but not applied, plus a fraction of the existing values that they may copy.
     #[must_use]
     pub fn pending_bytes(&self) -> usize {
         let copied_bytes = self.requests.copied_bytes() + self.applier.copied_bytes();
@@ -275,7 +272,7 @@ impl<R> Replica<R> {
         self.requests.queued_bytes(false) + self.requests.queued_bytes(true) > 0
     }
 
-    /// Returns whether so many writes are not applied that a new one may find much more data.
+    /// Returns whether so many writes are unapplied that a new transaction may find much more data at apply than the store has now.
     #[must_use]
     pub fn is_store_behind(&self) -> bool {
         self.applier.is_full() || self.pending_bytes() > FEW_PENDING_BYTES
@@ -299,7 +296,7 @@ impl<R> Replica<R> {
         self.pressure() >= Pressure::Full
     }
 
-    /// Returns whether a call may take this much memory beside the budgets.
+    /// Returns whether a call may allocate `bytes` outside the service's budgets without taking the process above 9/8 of the memory limit.
     #[must_use]
     pub fn has_memory_for(&self, bytes: usize) -> bool {
         self.capacity.has_memory_for(bytes, self.usage())
@@ -311,7 +308,7 @@ impl<R> Replica<R> {
         self.persistence.disk_use().lacks_inodes
     }
 
-    /// Returns whether over 3/4 of the memory limit is in use, beside the history. From 7/8 on, new values may be refused.
+    /// Returns whether over 3/4 of the memory limit is in use, excluding the history. From 7/8 on, puts may be rejected.
     #[must_use]
     pub fn is_store_nearly_full(&self) -> bool {
         self.capacity.is_nearly_exhausted(self.store(), self.usage())
@@ -323,7 +320,7 @@ impl<R> Replica<R> {
         self.config.quota_bytes().unwrap_or(usize::MAX).min(self.config.max_memory_bytes)
     }
 
-    /// Returns whether the quota applies.
+    /// Returns whether `quota-bytes` is enforced, waived, or not decided yet.
     #[must_use]
     pub fn quota_state(&self) -> QuotaState {
         self.capacity.quota_state()
@@ -335,7 +332,7 @@ impl<R> Replica<R> {
         self.capacity.exceeds_quota(self.store(), added_bytes)
     }
 
-    /// Returns why new values that are sent to this member are refused.
+    /// Returns the reasons why this member rejects puts.
     #[must_use]
     pub fn alarms(&self) -> Alarms {
         self.capacity.alarms(self.store(), &self.rooms())
@@ -344,7 +341,7 @@ impl<R> Replica<R> {
 
 /// The state of all members.
 impl<R> Replica<R> {
-    /// Returns the progress of all members, or `None` until the leader has answered.
+    /// Returns the replication progress of all members. A follower requests it from the leader, and returns `None` until the response has arrived.
     pub fn member_progress(&mut self, now_ms: u64) -> Option<Vec<MemberProgress>> {
         if self.is_leader() {
             return Some(self.peers.led_progress(&self.raft, now_ms));
@@ -357,24 +354,25 @@ impl<R> Replica<R> {
         self.peers.ask_for_reports(self.raft.configuration(), &mut self.output, now_ms);
     }
 
-    /// Returns whether all members that can answer have done so since the question at `asked_ms`.
+    /// Returns whether all connected members have sent a report that is fresh as of the request at `asked_ms`.
     #[must_use]
     pub fn has_reports(&self, asked_ms: u64) -> bool {
         self.peers.has_reports(self.raft.configuration(), asked_ms)
     }
 
-    /// Returns the report of a member, or `None` if it has not answered recently.
+    /// Returns the report of a member, or `None` if it has not responded recently.
     #[must_use]
     pub fn report_of(&self, id: NodeId, now_ms: u64) -> Option<Report> {
         if id == self.id { Some(self.report()) } else { self.peers.report_of(id, now_ms) }
     }
 
-    /// Returns the condition that came with a member's last report. It is empty if none did.
+    /// Returns the additional status that came with a member's last report, or an empty one if there is none. For this server, returns its current state.
     #[must_use]
     pub fn condition_of(&self, id: NodeId) -> Condition {
         if id != self.id {
             return self.peers.condition_of(id).unwrap_or_default();
         }
+
         let slowness = self.slowness();
         let disk = self.persistence.disk_use();
         Condition {
@@ -391,37 +389,36 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Returns the ids and names of the members that tell their time, and the least ms by which each clock
-    /// is ahead of this server's; negative if it is behind.
+    /// Returns the id, the name and the clock skew of each member that reports its time. The skew is a lower bound, in ms, on how far the member's clock is ahead of this server's; it is negative if the clock is behind.
     pub fn clock_skews(&self) -> impl Iterator<Item = (NodeId, &str, i64)> {
         let members = self.raft.configuration().members.iter();
         members.filter_map(|(id, it)| Some((*id, it.name.as_str(), self.peers.skew_ms(*id)?)))
     }
 
-    /// Asks all members to count their clients' calls, and for their last counts.
+    /// Asks all members to count their clients' calls, and to send their latest usage reports.
     pub fn ask_for_usage(&mut self, now_ms: u64) {
         self.peers.ask_for_usage(self.raft.configuration(), &mut self.output, now_ms);
     }
 
-    /// Returns whether all members that can answer have done so since the question at `asked_ms`.
+    /// Returns whether all connected members have sent a usage report that is fresh as of the request at `asked_ms`.
     #[must_use]
     pub fn has_usages(&self, asked_ms: u64) -> bool {
         self.peers.has_usages(self.raft.configuration(), asked_ms)
     }
 
-    /// Returns the last count of a member, or `None` if it has not answered recently.
+    /// Returns the latest usage report of a member, or `None` if it has not responded recently.
     #[must_use]
     pub fn usage_of(&self, id: NodeId, now_ms: u64) -> Option<Bytes> {
         self.peers.usage_of(id, now_ms)
     }
 
-    /// Returns whether a member has recently asked this one to count.
+    /// Returns whether a member has recently asked this server to count its clients' calls.
     #[must_use]
     pub fn is_usage_wanted(&self, now_ms: u64) -> bool {
         self.peers.is_usage_wanted(now_ms)
     }
 
-    /// Sets this member's count.
+    /// Sets the usage report that this server sends to members that request it.
     pub fn set_usage(&mut self, report: Bytes) {
         self.peers.set_usage(report);
     }

@@ -1,6 +1,6 @@
 //! Compares addresses that are spelled differently, such as a host name and its IP address.
 //!
-//! Names are looked up only while a comparison of their texts has failed, so a join usually needs no DNS for this.
+//! Names are looked up only after a textual comparison has failed, so a join usually needs no DNS for this.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -12,18 +12,18 @@ use crate::types::{MAX_URLS, host_and_port};
 
 /// The pause between two lookups.
 const INTERVAL_MS: u64 = 1_000;
-/// The time for which a name stays wanted. A server repeats its requests sooner.
+/// The time for which a name is kept resolved after it was requested. A joining server repeats its requests more often than this.
 const KEEP_MS: u64 = 10_000;
-/// The most names: those of two clusters with the most members and URLs.
+/// The most names that are kept resolved: enough for two clusters with the maximum number of members and URLs.
 const MAX_NAMES: usize = 2 * MAX_MEMBERS * MAX_URLS;
 
-/// The names that comparisons need, and the results of their last lookup.
+/// The host names that address comparisons need, and the results of their last DNS lookup.
 #[derive(Debug, Default)]
 pub(crate) struct AddressBook {
     /// The names to look up, each until this time.
     wanted: BTreeMap<String, u64>,
     found: BTreeMap<String, Vec<SocketAddr>>,
-    /// The earliest time of the next lookup; `u64::MAX` during one.
+    /// The earliest time of the next lookup; `u64::MAX` while one is in flight.
     next_ms: u64,
 }
 
@@ -37,7 +37,7 @@ impl AddressBook {
         }
     }
 
-    /// Looks the wanted names up, if that is due, and forgets all others.
+    /// Starts a lookup of the wanted names if one is due, and forgets the names that are no longer wanted.
     pub(crate) fn refresh<R>(&mut self, output: &mut Output<R>, now_ms: u64) {
         self.wanted.retain(|_, until_ms| now_ms < *until_ms);
         self.found.retain(|name, _| self.wanted.contains_key(name));
@@ -48,7 +48,7 @@ impl AddressBook {
         }
     }
 
-    /// Takes the result of a lookup.
+    /// Stores the result of a DNS lookup, and schedules the next one.
     pub(crate) fn resolved(&mut self, found: BTreeMap<String, Vec<SocketAddr>>, now_ms: u64) {
         self.found = found;
         self.next_ms = now_ms + INTERVAL_MS;
@@ -70,8 +70,9 @@ impl AddressBook {
         self.found.get(addr).is_some_and(Vec::is_empty)
     }
 
-    /// Returns whether a lookup that is pending or has failed may hide that a seed leads to a member's address.
-    /// A member's name may vanish with it, which does not make it the seed with another name.
+    /// Returns whether `seed` might lead to the member address `addr`, because the ports match and a lookup is pending or has failed.
+    ///
+    /// If the seed is a name, a failed lookup of the member's name does not count. A member's DNS name may disappear when it goes down, which is no evidence that it is that seed.
     pub(crate) fn may_lead_to(&self, seed: &str, addr: &str) -> bool {
         let has_failed = self.is_unresolved(if is_name(seed) { seed } else { addr });
         let is_unknown = has_failed || self.is_pending(seed) || self.is_pending(addr);

@@ -1,8 +1,6 @@
-//! Compares the wall clocks of the members, because tokens expire by them.
+//! Detects skew between the wall clocks of the members, because authentication tokens expire by those clocks.
 //!
-//! Each [`Condition`] has the time of its sending. If that is in the receiver's future, the sender's clock is
-//! ahead by at least the difference. The receiver returns that finding in its own conditions. A delay can only
-//! lower the result, so no slow link and no pause looks like skew.
+//! Each [`Condition`] carries the time at which it was sent. If that time is in the receiver's future, the sender's clock is ahead by at least the difference. The receiver sends this result back in its own messages. A delay can only lower the result, so a slow link or a pause never looks like skew.
 
 use super::{Peer, Peers};
 use crate::replica::action::Event;
@@ -10,11 +8,11 @@ use crate::replica::message::Condition;
 use crate::replica::output::Output;
 use crate::types::{Configuration, NodeId};
 
-/// The difference between two clocks from which on it is reported, as in etcd.
+/// A difference between two clocks is reported from this size on, as in etcd.
 pub const MAX_SKEW_MS: u64 = 1_000;
 
 impl Peer {
-    /// Returns the least time by which its clock is ahead of this server's; negative if it is behind.
+    /// Returns a lower bound on how far the peer's clock is ahead of this server's; negative if it is behind.
     fn skew_ms(&self) -> Option<i64> {
         let (ahead_ms, behind_ms) = self.clock.filter(|_| self.is_connected())?;
         let signed = |ms| i64::try_from(ms).unwrap_or(i64::MAX);
@@ -23,12 +21,12 @@ impl Peer {
 }
 
 impl Peers {
-    /// Notes this server's Unix time at `now_ms`.
+    /// Records this server's Unix time at `now_ms`.
     pub(crate) fn set_wall_clock(&mut self, unix_ms: u64, now_ms: u64) {
         self.epoch_ms = Some(unix_ms.saturating_sub(now_ms));
     }
 
-    /// Adds the times to this server's condition, for the peer `to`.
+    /// Adds this server's current time, and the skew that it has measured for the peer `to`, to an outgoing `condition`.
     pub(crate) fn stamp(&self, condition: Condition, to: NodeId, now_ms: u64) -> Condition {
         let (receiver_ahead_ms, _) =
             self.records.get(&to).and_then(|it| it.clock).unwrap_or_default();
@@ -42,12 +40,12 @@ impl Peers {
             });
     }
 
-    /// Returns the skew of a peer, if it is connected and tells its time.
+    /// Returns the clock skew of a peer, if it is connected and reports its time.
     pub(crate) fn skew_ms(&self, id: NodeId) -> Option<i64> {
         self.records.get(&id)?.skew_ms()
     }
 
-    /// Logs the members whose clocks have begun or ceased to differ from this server's.
+    /// Logs the members whose clocks have started or stopped differing from this server's.
     pub(crate) fn report_skews<R>(
         &mut self,
         configuration: &Configuration,
@@ -56,7 +54,7 @@ impl Peers {
         for (id, member) in &configuration.members {
             let Some(peer) = self.records.get_mut(id) else { continue };
             let Some(skew_ms) = peer.skew_ms() else { continue };
-            // A skew near the limit is logged only once.
+            // The limit is halved once a skew is logged, so that a skew near the limit is not logged again and again.
             let limit_ms = if peer.is_skewed { MAX_SKEW_MS / 2 } else { MAX_SKEW_MS };
             let is_skewed = skew_ms.unsigned_abs() >= limit_ms;
             if std::mem::replace(&mut peer.is_skewed, is_skewed) != is_skewed {

@@ -1,14 +1,13 @@
 //! Collects the state of every member, so that any one of them can show the whole cluster.
 //!
 //! ```text
-//!   client ──> member ── AskReport ───────────> each other member
+//!   client ──> member ── ReportRequest ───────> each other member
 //!                     <── Condition, Report ──
-//!                     ── AskProgress ─────────> the leader
+//!                     ── ProgressRequest ─────> the leader
 //!                     <── Progress ───────────
 //! ```
 //!
-//! Without a client, a member asks for a report after each new link and then every few seconds, to learn
-//! the memory limits and the clocks of the others.
+//! Even without a client, a member requests a report after each new connection and then every few seconds, to learn the memory limits and the clocks of the other members.
 
 use super::Peers;
 use crate::raft::Raft;
@@ -18,21 +17,21 @@ use crate::replica::output::Output;
 use crate::replica::report::{MemberProgress, Report};
 use crate::types::{Configuration, NodeId};
 
-/// The time for which an answer counts as new. A question is asked at most once in this time.
+/// The time for which a response counts as fresh. At most one request is sent in this time.
 const FRESH_MS: u64 = 100;
 /// The time for which the last report of a slow member is still shown.
 pub(super) const KEEP_MS: u64 = 3_000;
-/// The interval between two reports that no client has asked for.
+/// The interval at which each member is polled for a report, even if no client wants one.
 pub(super) const POLL_MS: u64 = 5_000;
-/// The time after which such a question is repeated, if it has no answer.
+/// The time after which an unanswered poll for a report is repeated.
 const POLL_RETRY_MS: u64 = 1_000;
 
-/// The questions of this server.
+/// Rate-limits this server's requests for reports and for replication progress, and caches the latter.
 #[derive(Debug, Default)]
 pub(super) struct Questions {
     ask_reports_at_ms: u64,
     ask_progress_at_ms: u64,
-    /// The leader's last answer, and the time of its arrival.
+    /// The leader's last progress response, and the time of its arrival.
     progress: Option<(Vec<MemberProgress>, u64)>,
 }
 
@@ -74,7 +73,7 @@ impl Peers {
         }
     }
 
-    /// Returns the least of this server's memory limit and those that the other members have reported.
+    /// Returns the lowest memory limit among this server's `own_bytes` and those that the other members have reported.
     pub(crate) fn least_memory_bytes(
         &self,
         configuration: &Configuration,
@@ -85,7 +84,7 @@ impl Peers {
         limits.fold(own_bytes, usize::min)
     }
 
-    /// Returns a warning if a non-voter has the least memory limit, and less than 3/4 of this server's `own_bytes`.
+    /// Returns a warning if a non-voter has the lowest memory limit, and that is less than 3/4 of this server's `own_bytes`. The lowest limit bounds the history of all members.
     pub(crate) fn small_non_voter(
         &self,
         configuration: &Configuration,
@@ -105,7 +104,7 @@ impl Peers {
         (lowest_bytes < own_bytes / 4 * 3).then(warning)
     }
 
-    /// Returns whether all members that can answer have done so since the question at `asked_ms`.
+    /// Returns whether all connected members have sent a report that is fresh as of the request at `asked_ms`.
     pub(crate) fn has_reports(&self, configuration: &Configuration, asked_ms: u64) -> bool {
         let is_new = |(_, at_ms): &(Report, u64)| at_ms + FRESH_MS > asked_ms;
         let mut asked = self.connected().filter(|id| configuration.contains(*id));
@@ -119,7 +118,7 @@ impl Peers {
         peer.poll_at_ms = now_ms + POLL_MS;
     }
 
-    /// Returns the report of a peer, or `None` if it has not answered recently.
+    /// Returns the report of a peer, or `None` if it has not responded recently.
     pub(crate) fn report_of(&self, id: NodeId, now_ms: u64) -> Option<Report> {
         let (report, at_ms) = self.records.get(&id)?.report.as_ref()?;
         (now_ms < at_ms + KEEP_MS).then(|| report.clone())
@@ -130,12 +129,12 @@ impl Peers {
         self.record(from).condition = Some(condition);
     }
 
-    /// Returns the condition that came with a peer's last report.
+    /// Returns the additional status that came with a peer's last report.
     pub(crate) fn condition_of(&self, id: NodeId) -> Option<Condition> {
         self.records.get(&id)?.condition
     }
 
-    /// Returns the progress of all members, as this leader knows it.
+    /// Returns the replication progress of all members. This server must be the leader.
     pub(crate) fn led_progress(&self, raft: &Raft, now_ms: u64) -> Vec<MemberProgress> {
         let status = raft.status();
         let own = MemberProgress { id: self.local, match_index: status.commit, silent_ms: 0 };
@@ -147,7 +146,7 @@ impl Peers {
         others.chain([own]).collect()
     }
 
-    /// Returns the leader's answer if it is new. Otherwise asks `leader`.
+    /// Returns the replication progress from the leader's last response, if that is fresh. Otherwise requests it from `leader`, and returns `None`.
     pub(crate) fn ask_for_progress<R>(
         &mut self,
         leader: Option<NodeId>,

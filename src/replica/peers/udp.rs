@@ -1,7 +1,6 @@
-//! Warns if UDP is blocked: a peer keeps answering over its link, and answers no ping of gossip.
+//! Warns if UDP is blocked: a peer keeps responding over its TCP link, but responds to no gossip ping.
 //!
-//! An open link proves too little, because that of a frozen or partitioned peer lasts until its timeout.
-//! The proof of life is the [report](super::reports) that each member sends every few seconds.
+//! An open link does not prove that the peer is running, because the link to a frozen or partitioned peer stays open until its timeout. The proof is the [report](super::reports) that each member sends every few seconds.
 
 use super::reports::POLL_MS;
 use super::{Peer, Peers};
@@ -13,9 +12,9 @@ use crate::replica::output::Output;
 const PROOF_MS: u64 = 2 * POLL_MS;
 /// The least time from the first unanswered ping to the last one. A shorter loss is not reported.
 const MIN_SILENCE_MS: u64 = 2 * PROOF_MS;
-/// The least number of unanswered pings. A node whose probes fail pings a member only every few seconds.
+/// The least number of unanswered pings for a warning. It is low because a node whose probes fail pings a member only every few seconds.
 const MIN_PINGS: u64 = 5;
-/// The wait for the ack of the last of these pings.
+/// The time to wait for the ack of the last ping before the warning is logged.
 const ACK_WAIT_MS: u64 = 3_000;
 /// The least interval between two warnings about one peer.
 const REPEAT_MS: u64 = 300_000;
@@ -23,14 +22,14 @@ const REPEAT_MS: u64 = 300_000;
 /// The timers of the warning about one peer.
 #[derive(Debug, Default)]
 pub(super) struct UdpWarning {
-    /// The time at which the wait for an ack ends, while the silence is long enough.
+    /// The time at which the wait for an ack ends. It is set only while the peer has been silent over UDP for long enough.
     due_ms: Option<u64>,
     /// The time before which the warning is not repeated.
     muted_until_ms: u64,
 }
 
 impl UdpWarning {
-    /// Returns true if the warning must be logged now.
+    /// Returns true if the warning must be logged now, and then mutes it for `REPEAT_MS`.
     fn take_turn(&mut self, silence: Option<Silence>, now_ms: u64) -> bool {
         let is_long = silence.is_some_and(|silence| {
             silence.pings >= MIN_PINGS && silence.last_ms >= silence.first_ms + MIN_SILENCE_MS
@@ -58,7 +57,7 @@ impl Peer {
 }
 
 impl Peers {
-    /// Logs the members that answer over their links, but not over UDP.
+    /// Logs a warning for each member that responds over its peer link, but not over UDP.
     pub(crate) fn report_blocked_udp<R>(
         &mut self,
         gossip: &mut Gossip,
@@ -66,7 +65,7 @@ impl Peers {
         now_ms: u64,
     ) {
         for (&id, peer) in &mut self.records {
-            // Only pings to a peer that provably runs are evidence against UDP.
+            // An unanswered ping shows that UDP is blocked only if the peer is known to be running, so discard the others.
             if !peer.answers_over_link(now_ms) {
                 gossip.excuse_silence(id);
             }
@@ -129,7 +128,7 @@ mod tests {
         }
     }
 
-    /// Delivers the messages of `from` that pass in this phase.
+    /// Delivers those messages of `from` that the network lets through in this phase.
     fn deliver(from: &mut Gossip, to: &mut Gossip, phase: Phase, now_ms: u64) {
         while let Some(effect) = from.poll() {
             match (effect, phase) {

@@ -1,11 +1,11 @@
-//! Passes each member's count of its clients' calls to the member that shows them all.
+//! Collects each member's statistics of its clients' calls at the member that serves `mokv top`.
 //!
 //! ```text
-//!   client ──> member ── AskUsage ──> each other member, which counts from then on
-//!                     <── Usage ─────
+//!   client ──> member ── UsageRequest ──> each other member, which counts calls from then on
+//!                     <── Usage ─────────
 //! ```
 //!
-//! The service makes and reads these reports. Here they are only bytes.
+//! The service builds and decodes these usage reports. This module treats them as opaque bytes.
 
 use bytes::Bytes;
 
@@ -15,12 +15,12 @@ use crate::replica::message::PeerMessage;
 use crate::replica::output::Output;
 use crate::types::{Configuration, NodeId};
 
-/// The time for which an answer counts as new. A report changes once a second.
+/// The time for which a usage report counts as fresh. A report changes once per second.
 const FRESH_MS: u64 = 500;
-/// The time for which a member counts after a question.
+/// The time for which a member keeps counting calls after a request for its usage.
 const COUNT_MS: u64 = 15_000;
 
-/// This server's own report, and its questions.
+/// This server's own usage report, and the timers of the requests for such reports.
 #[derive(Debug, Default)]
 pub(super) struct Usage {
     report: Bytes,
@@ -43,7 +43,7 @@ impl Peers {
         }
     }
 
-    /// Notes a question, and returns this server's last report. That is empty if it was not counting.
+    /// Handles a request for usage: keeps this server counting calls, and returns its last report. The report is empty if the server was not counting.
     pub(crate) fn want_usage(&mut self, now_ms: u64) -> Bytes {
         if !self.is_usage_wanted(now_ms) {
             self.usage.report = Bytes::new();
@@ -61,17 +61,17 @@ impl Peers {
     }
 
     pub(crate) fn usage_received(&mut self, from: NodeId, report: &[u8], now_ms: u64) {
-        // A copy frees the buffer of the link.
+        // Copy the bytes, so that the report does not keep the link's receive buffer alive.
         self.record(from).usage = Some((Bytes::copy_from_slice(report), now_ms));
     }
 
-    /// Returns whether all members that can answer have done so since the question at `asked_ms`.
+    /// Returns whether all connected members have sent a usage report that is fresh as of the request at `asked_ms`.
     pub(crate) fn has_usages(&self, configuration: &Configuration, asked_ms: u64) -> bool {
         let is_new = |(_, at_ms): &(Bytes, u64)| at_ms + FRESH_MS > asked_ms;
         self.counting(configuration).all(|id| self.records[&id].usage.as_ref().is_some_and(is_new))
     }
 
-    /// Returns the report of a member, or `None` if it has not answered recently.
+    /// Returns the usage report of a member, or `None` if it has not responded recently.
     pub(crate) fn usage_of(&self, id: NodeId, now_ms: u64) -> Option<Bytes> {
         if id == self.local {
             return Some(self.usage.report.clone());
@@ -80,7 +80,7 @@ impl Peers {
         (now_ms < at_ms + KEEP_MS).then(|| report.clone())
     }
 
-    /// Returns the connected members that know the question.
+    /// Returns the connected peers that are members of `configuration`.
     fn counting(&self, configuration: &Configuration) -> impl Iterator<Item = NodeId> {
         self.connected().filter(|id| configuration.contains(*id))
     }

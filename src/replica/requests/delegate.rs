@@ -1,10 +1,10 @@
-//! Lets the leader answer the deletes of a follower whose log is full.
+//! Lets a follower whose log is full delegate deletes to the leader, which executes them and returns the result.
 //!
 //! ```text
-//!   follower ── Delegate ──> leader: commits and applies ── Outcome ──> follower ──> client
+//!   follower ── Delegate ──> leader: commits and applies ── DelegateResult ──> follower ──> client
 //! ```
 //!
-//! A member answers a write when it applies it, and it applies only what is in its own log.
+//! Ordinary forwarding does not work here. A member responds to a forwarded write when it applies it, and it can apply only entries that fit into its own log.
 
 use bytes::Bytes;
 
@@ -23,11 +23,11 @@ use crate::types::{
 
 /// The most delegated commands in flight.
 const MAX_DELEGATED: usize = 1 << 10;
-/// The largest response that the leader passes on. The outcome of a larger one stays unknown.
+/// The largest response that the leader sends back. For a larger one, the client is told that the outcome is unknown.
 const MAX_RESPONSE_BYTES: usize = 4 << 20;
 
 impl<R> Requests<R> {
-    /// Returns the leader if it can answer this command, for which this server's log has no room.
+    /// Returns the leader if a command can be delegated to it. The caller has found that this server's log has no space for the command.
     pub(crate) fn delegate_for(
         &self,
         command: &Command,
@@ -38,7 +38,7 @@ impl<R> Requests<R> {
         let inner = if let Command::By(_, command) = command { &**command } else { command };
         if let Command::Lease(LeaseCommand::Renew(_)) | Command::Auth(_) | Command::Quota(_) = inner
         {
-            // Its response comes from the store of this member.
+            // The response to these commands is built from this member's store, which would not have applied them.
             return None;
         }
         let leader = leadership.connected_leader(peers)?;
@@ -60,7 +60,7 @@ impl<R> Requests<R> {
         output.send(leader, PeerMessage::Delegate { id, command });
     }
 
-    /// Queues a command that a follower delegates, unless its admission has ended in a `failure`.
+    /// Queues a command that a follower has delegated. If admission has produced a `failure`, sends that to the follower instead.
     pub(crate) fn write_delegated(
         &mut self,
         (from, id): (NodeId, u64),
@@ -99,7 +99,7 @@ impl<R> Requests<R> {
         }
     }
 
-    /// Answers the client of a delegated command.
+    /// Passes the leader's result of a delegated command to its client.
     pub(crate) fn outcome_received(
         &mut self,
         from: NodeId,
@@ -110,7 +110,7 @@ impl<R> Requests<R> {
         let Some(batch) = self.writes.answered(from, id) else { return };
         match <[Waiter<R>; 1]>::try_from(batch.waiters) {
             Ok([Waiter::Local(reply)]) => output.written(vec![(reply, applied)]),
-            // Only a faulty leader answers another batch in this way.
+            // A delegated command has exactly one local waiter. Only a faulty leader sends a result for another batch.
             Ok(other) => self.fail(other.into(), Failure::OutcomeUnknown, output),
             Err(others) => self.fail(others, Failure::OutcomeUnknown, output),
         }

@@ -1,20 +1,16 @@
-//! Passes the writes of a follower's clients to the leader, so that their outcome is known.
+//! Forwards the writes of a follower's clients to the leader, in a way that lets the follower determine their outcome from the log.
 //!
 //! ```text
-//!   follower ── Propose(term, name, commands) ──> leader: logs the name, then the commands
+//!   follower ── Propose(term, batch id, commands) ──> leader: logs the batch id, then the commands
 //!
 //!   the follower then finds in the committed log    so the batch
-//!     the name                                        is applied here
-//!     a later name of its own, or a later term        can never be committed, and is sent again
+//!     the batch id                                    is applied here
+//!     a later id of its own, or a later term          can never be committed, and is sent again
 //! ```
 //!
-//! That holds because the leader proposes a batch only in its term, and the batches of one origin in
-//! rising order. No answer is needed, so neither a broken link nor the leader's death leaves an outcome
-//! unknown; only a snapshot in place of those entries does. If a batch may be lost, the follower sends an
-//! empty one after it.
+//! This works because the leader appends a batch only in the term that the batch states, and the batches of one follower process (their *origin*) only in ascending order. No response is needed, so neither a broken link nor the leader's death leaves an outcome unknown. Only a snapshot that replaces those entries does. If a batch may be lost, the follower sends an empty batch after it, whose id in the log settles the outcome.
 //!
-//! Renewals of leases overtake other batches, and may be applied twice. They go as `Forward`: the leader
-//! answers with their place, and a lost answer leaves the outcome unknown.
+//! Lease renewals overtake other batches, and may safely be applied twice. They are sent as `Forward` instead: the leader responds with their position in the log, and a lost response leaves the outcome unknown.
 
 use std::collections::VecDeque;
 
@@ -29,25 +25,24 @@ use crate::replica::message::{PeerMessage, Place, Proposal, Receipt};
 use crate::replica::output::Output;
 use crate::types::{BatchId, Index, NodeId};
 
-/// The most origins that a leader remembers: many processes of each member.
+/// The most follower processes whose last batch id a leader remembers. It allows for many restarts of each member.
 const MAX_ORIGINS: usize = 256;
-/// The pause between two empty batches doubles at most this often.
+/// The most times that the pause between two empty probe batches doubles.
 const MAX_DOUBLINGS: u32 = 5;
 
 /// The state of forwarding under one leader.
 #[derive(Debug, Default)]
 pub(super) struct Forwarding {
-    /// The time at which proposals without an outcome may be lost.
+    /// The time at which proposals that still have no outcome may be lost, so that an empty batch is sent to find out.
     overdue_at_ms: u64,
-    /// The number of empty batches that the leader has queued since the last other one. Each doubles the
-    /// pause, so that they do not fill the queue of a slow disk.
+    /// The number of empty batches that the leader has queued since the last non-empty one. Each doubles the pause before the next, so that they do not fill the queue of a leader with a slow disk.
     doublings: u32,
-    /// As the leader: the last proposal of each origin, the most recent first.
+    /// On the leader: the id of the last proposal from each follower process, the most recent first.
     last_received: VecDeque<BatchId>,
 }
 
 impl Forwarding {
-    /// Records a proposal. Returns false if it is repeated, or a later one has passed it.
+    /// Records the id of a received proposal. Returns false if the proposal is a duplicate, or a later one from the same process has overtaken it.
     fn is_next(&mut self, id: BatchId) -> bool {
         let known = self.last_received.iter().position(|last| last.origin == id.origin);
         if known.is_some_and(|at| self.last_received[at].number >= id.number) {
@@ -59,7 +54,7 @@ impl Forwarding {
     }
 }
 
-/// The follower's side.
+/// The follower's side of forwarding.
 impl<R> Requests<R> {
     /// Forwards the queued writes, if the leader can be reached.
     pub(super) fn forward_writes(&mut self, cx: &mut Context<'_, R>, now_ms: u64) {
@@ -67,9 +62,10 @@ impl<R> Requests<R> {
             return;
         };
         if cx.raft.awaits_snapshot() {
-            // It would leave the outcome of all writes in flight unknown.
+            // Installing the expected snapshot would leave the outcome of all writes in flight unknown, so keep them queued.
             return;
         }
+
         let term = cx.leadership.term;
         while !self.awaits_upgrade
             && let Some(mut batch) = self.next_to_forward(now_ms)
@@ -82,6 +78,8 @@ impl<R> Requests<R> {
                 false => cx.output.send(leader, PeerMessage::Forward { id: id.number, commands }),
             }
         }
+
+        // Proposals may have been lost. Once a later, empty batch is committed, the log shows their outcome.
         if now_ms >= self.forwarding.overdue_at_ms
             && self.writes.forwarded.values().any(|batch| batch.term == Some(term))
         {
@@ -113,7 +111,7 @@ impl<R> Requests<R> {
         cx.output.send(leader, PeerMessage::Propose(Proposal { term, origin, number, commands }));
     }
 
-    /// Gives up the batches that wait for an answer of `peer`, and checks on the proposals.
+    /// Handles lost messages to or from `peer`. Fails the batches that need its response, and makes an empty batch due, which settles the outcome of the proposals.
     pub(super) fn forwards_lost(
         &mut self,
         peer: NodeId,
@@ -140,7 +138,7 @@ impl<R> Requests<R> {
         }
     }
 
-    /// Handles the place of a forwarded batch in the log. The entries up to `delivered` have found their waiters.
+    /// Handles the leader's notice of a forwarded batch's position in the log. The entries up to `delivered` have already been matched with their waiters, so a position among them arrives too late.
     pub(crate) fn forward_placed(
         &mut self,
         (from, id): (NodeId, u64),
@@ -163,8 +161,7 @@ impl<R> Requests<R> {
         Some(batch)
     }
 
-    /// Handles the refusal of a forwarded batch. Returns the batch if the leader has no disk space or no
-    /// memory for it, or holds values back.
+    /// Handles the leader's rejection of a forwarded batch. If the leader lacks disk space or memory, or pauses puts, returns the batch, so that the caller can admit its writes again. Otherwise requeues or fails the batch.
     pub(crate) fn forward_refused(
         &mut self,
         from: NodeId,
@@ -182,7 +179,7 @@ impl<R> Requests<R> {
                 if cx.leadership.leader == Some(from) {
                     self.writes.flow.refused(batch.class == Class::Renewals, now_ms);
                 }
-                // It was not proposed, so it may be sent again.
+                // The leader has not appended the batch, so it is safe to send it again.
                 self.writes.push_refused(batch);
             }
         }
@@ -190,9 +187,9 @@ impl<R> Requests<R> {
     }
 }
 
-/// The leader's side.
+/// The leader's side of forwarding.
 impl<R> Requests<R> {
-    /// Returns whether this server may log a proposal. A follower of another term learns the outcome from the log.
+    /// Returns whether this server may append a proposal, and records its id if so. A proposal for another term needs no rejection, because its follower learns the outcome from the log.
     pub(crate) fn takes_proposal(&mut self, proposal: &Proposal, leadership: &Leadership) -> bool {
         let Proposal { term, origin, number, .. } = *proposal;
         leadership.is_local()
@@ -214,13 +211,13 @@ impl<R> Requests<R> {
         if let Err(error) = self.writes.push_forwarded(from, id, origin, commands, now_ms) {
             output.refuse_message(from, &error, now_ms);
         } else if origin.is_some() {
-            // The follower must not take the wait in this queue for a slow link.
+            // Acknowledge the proposal at once. Otherwise the follower would count the wait in this queue as link latency, and shrink its window.
             output.send(from, PeerMessage::Received(Receipt { number: id, share_bytes }));
         }
     }
 }
 
-/// Tells followers the places of their unnamed batches in a new entry.
+/// Notifies followers of the positions of their batches in a new entry. Batches with a batch id need no message, because their followers find the id in the log.
 pub(super) fn tell_places<R>(waiters: &mut [Waiter<R>], mut place: Place, cx: &mut Context<'_, R>) {
     for waiter in waiters {
         let count = waiter.count();

@@ -1,5 +1,4 @@
-//! Tells a lost majority from an election, so that only the former sends clients away and gets the advice to
-//! recover. No vote depends on the result.
+//! Distinguishes a lost majority from an ordinary election. Only a lost majority makes the server reject calls and advise a forced recovery. Raft's votes never depend on the result.
 //!
 //! A server reports a lost majority once too few voters have been reachable for an election timeout. After
 //! a start its links are not up yet, so it waits for half the timeout of a call, at least 2.5 s. It rejects
@@ -24,22 +23,22 @@ pub(super) struct Majority {
 }
 
 impl Majority {
-    /// Returns whether too few voters have been reachable for longer than it takes to dial them.
+    /// Returns whether a majority of the voters has been unreachable for longer than it takes to dial them.
     pub(super) fn is_lost(&self) -> bool {
         self.is_lost
     }
 
-    /// Returns whether that has lasted for as long as a call waits. Until then, a restart may end it unnoticed.
+    /// Returns whether the majority has been unreachable for the whole call timeout. Until then, calls wait, so that a quick restart of the other voters fails none.
     pub(super) fn stays_lost(&self) -> bool {
         self.stays_lost
     }
 
-    /// Returns the time since which too few voters are reachable.
+    /// Returns the time since which a majority of the voters has been unreachable.
     pub(super) fn missing_since_ms(&self) -> Option<u64> {
         self.missing_since_ms
     }
 
-    /// Notes which voters are reachable. Returns the names of the others when they are to be logged.
+    /// Updates the state from the voters that are reachable now. Returns the names of the unreachable voters if a lost majority is to be logged now.
     pub(super) fn observe(
         &mut self,
         configuration: &Configuration,
@@ -57,12 +56,14 @@ impl Majority {
                 Majority { was_reached: !configuration.voters.is_empty(), ..Majority::default() };
             return None;
         }
+
         let missing_ms = now_ms - *self.missing_since_ms.get_or_insert(now_ms);
-        // After a start, the links are not up yet and their round trips are unknown.
+        // Just after a start, the links are not up yet and their round trips are unknown, so wait longer.
         let patience_ms =
             if self.was_reached { timing.election_ms() } else { timing.call_ms() / 2 };
         self.is_lost = missing_ms >= patience_ms;
         self.stays_lost = missing_ms >= timing.call_ms();
+
         let is_due = self.logged_ms.is_none_or(|at_ms| now_ms >= at_ms + REPEAT_MS);
         if has_leader || !self.stays_lost || !is_due {
             return None;

@@ -18,19 +18,19 @@ use std::collections::{BTreeMap, VecDeque};
 use crate::raft::Spacing;
 use crate::types::Index;
 
-/// The number of unanswered reads at which new ones are refused as overload.
+/// The number of pending reads at which new ones are rejected as overload.
 const MAX_UNANSWERED: usize = 256 << 10;
-/// The number of rounds in flight from which new reads wait a moment for further ones.
+/// With this many rounds in flight, new reads wait briefly, so that more of them share the next round.
 const ENOUGH_ROUNDS: usize = 1;
 
-/// An unanswered read.
+/// A linearizable read that waits for its response.
 #[derive(Debug)]
 struct Read<R> {
     reply: R,
     since_ms: u64,
 }
 
-/// All linearizable reads that this server has accepted and not answered.
+/// All linearizable reads that this server has accepted and not yet served.
 #[derive(Debug)]
 pub(super) struct Reads<R> {
     waiting: Vec<Read<R>>,
@@ -55,7 +55,7 @@ impl<R> Default for Reads<R> {
 }
 
 impl<R> Reads<R> {
-    /// Returns whether new reads are refused as overload.
+    /// Returns whether new reads are rejected as overload.
     pub(super) fn is_full(&self) -> bool {
         self.len() >= MAX_UNANSWERED
     }
@@ -70,14 +70,19 @@ impl<R> Reads<R> {
         self.waiting.push(Read { reply, since_ms });
     }
 
-    /// Begins a round for all waiting reads, unless it is too early for another. Begins one without reads if
-    /// this server neither `is_current` nor will be through an earlier round. Returns the number of the round.
+    /// Begins a ReadIndex round for all waiting reads, unless it is too early for another round. Returns the number of the round.
+    ///
+    /// `is_current` says whether this server has caught up with the leader. If it has not, and no earlier round is pending, a round begins even without reads, to find out how far it must apply.
     pub(super) fn begin_round(&mut self, is_current: bool, now_ms: u64) -> Option<u64> {
         let needs_proof = !is_current && self.rounds.is_empty() && self.confirmed.is_empty();
         let is_needed = needs_proof || !self.waiting.is_empty();
         if !is_needed || !self.spacing.admit(self.rounds.len(), ENOUGH_ROUNDS, now_ms) {
             return None;
         }
+debug_assert!(
+    self.rounds.back().is_none_or(|(number, _)| *number <= self.last_round),
+    "each round gets a new number"
+);
 
         self.last_round += 1;
         self.rounds.push_back((self.last_round, std::mem::take(&mut self.waiting)));
@@ -89,7 +94,7 @@ impl<R> Reads<R> {
         self.spacing.deadline_ms(now_ms)
     }
 
-    /// Notes the result of a round: its reads may be served once `index` is applied. If it is
+    /// Records the result of a round: its reads may be served once `index` is applied. If it is
     /// `None`, the round was lost, and its reads wait for the next one.
     pub(super) fn round_ended(&mut self, round: u64, index: Option<Index>) {
         let position = self.rounds.iter().position(|(number, _)| *number == round);
@@ -104,8 +109,7 @@ impl<R> Reads<R> {
         }
     }
 
-    /// Notes that the leader changed. Confirmed reads wait for a round of the new one, which proves
-    /// that this server has caught up with it.
+    /// Moves the confirmed reads back to the waiting ones after a change of the leader. They need a round of the new leader, because a served round also counts as proof that this server has caught up with the current leader.
     pub(super) fn leader_changed(&mut self) {
         let mut reads: Vec<_> =
             std::mem::take(&mut self.confirmed).into_values().flatten().collect();
@@ -138,7 +142,7 @@ impl<R> Reads<R> {
         late.map(|read| read.reply).collect()
     }
 
-    /// Returns whether all reads are answered.
+    /// Returns whether no read is pending.
     pub(super) fn is_empty(&self) -> bool {
         self.len() == 0
     }

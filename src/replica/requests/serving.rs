@@ -1,9 +1,8 @@
-//! Collects the evidence of whether this server gets the cluster's entries, and the leader its writes.
+//! Detects two outages that Raft's heartbeats hide: committed entries do not reach this follower, or its forwarded writes do not reach the leader.
 //!
-//! Heartbeats do not show that a follower is behind: their commit index ends where its log does. So a
-//! follower whose log is idle asks the leader for a read index from time to time.
+//! Heartbeats do not show that a follower is behind, because their commit index never exceeds the follower's log. So a follower whose log is idle asks the leader for a read index from time to time.
 //!
-//! The evidence gives two reasons to send clients away. Their times grow with the timeout of a call:
+//! In both outages, the follower rejects calls, so that clients try another member. The times below grow with the call timeout:
 //!
 //! - *Stalled*: a follower lacks committed entries, and has stored none for 5 s. If its disk is known to
 //!   be stalled, one election timeout is enough.
@@ -20,54 +19,54 @@ use crate::replica::failure::Unready;
 use crate::replica::output::Output;
 use crate::types::{Index, NodeId, Timing};
 
-/// The time for which forwarded writes count as undeliverable, in timeouts of a call.
+/// The time for which forwarded writes count as undeliverable, in multiples of the call timeout.
 const UNDELIVERED_CALLS: u64 = 2;
-/// The least interval between two requests for another leader, in timeouts of a call.
+/// The least interval between two requests for another leader, in multiples of the call timeout.
 const ASK_CALLS: u64 = 12;
 
-/// The evidence.
+/// The observations from which this server decides whether it can serve clients.
 #[derive(Debug, Default)]
 pub(super) struct Serving {
-    /// The greatest read index so far. A majority has the entries up to it.
+    /// The highest read index so far. The log is committed at least up to it.
     committed: Index,
-    /// The last time when the log took data, or a read round ended.
+    /// The last time when log data arrived or was stored, or a ReadIndex round was confirmed.
     informed_ms: u64,
-    /// The last committed entry that the store has, or can get.
+    /// The last committed entry that is applied, or is durable here and thus can be applied.
     available: Index,
-    /// The last time when the log or the store took data, or lacked none.
+    /// The last time when the log or the store made progress, or lacked no committed entry.
     progress_ms: u64,
     is_stalled: bool,
     /// The time until which forwarded writes count as undeliverable.
     undelivered_until_ms: Option<u64>,
-    /// The time until which a founder's calls wait for the first entry, because no other server does better.
+    /// On an initial member, the time until which calls wait for the new cluster's first entry. They are not rejected, because no other server could serve them sooner.
     founding_until_ms: Option<u64>,
-    /// The time before which this server asks for no other leader.
+    /// The earliest time at which this server may ask for another leader again.
     ask_at_ms: u64,
-    /// The reason for which clients were sent away at the last housekeeping.
+    /// The reason for rejecting calls that was last logged.
     logged: Option<Unready>,
     majority: Majority,
 }
 
 impl Serving {
-    /// Notes the result of a read round.
+    /// Records the read index of a confirmed ReadIndex round.
     pub(super) fn confirmed(&mut self, index: Index, now_ms: u64) {
         self.committed = self.committed.max(index);
         self.informed_ms = now_ms;
     }
 
-    /// Leaves a pause of the process out of the time without progress.
+    /// Excludes a pause of the process from the time without progress.
     pub(super) fn postpone(&mut self, by_ms: u64) {
         self.progress_ms += by_ms;
     }
 
-    /// Forgets the evidence about the path to the former leader.
+    /// Forgets that writes did not reach the former leader.
     pub(super) fn term_changed(&mut self) {
         self.undelivered_until_ms = None;
     }
 }
 
 impl<R> Requests<R> {
-    /// Notes that data of the log has reached the disk, or is arriving.
+    /// Records that log data has reached the disk, or is arriving from the leader.
     pub(crate) fn log_progressed(&mut self, now_ms: u64) {
         self.serving.informed_ms = now_ms;
         self.serving.progress_ms = now_ms;
@@ -83,12 +82,12 @@ impl<R> Requests<R> {
         self.serving.undelivered_until_ms.is_some()
     }
 
-    /// Returns whether too few voters have been reachable for longer than it takes to dial them.
+    /// Returns whether a majority of the voters has been unreachable for longer than it takes to dial them.
     pub(crate) fn lacks_majority(&self) -> bool {
         self.serving.majority.is_lost()
     }
 
-    /// Returns the time since which too few voters are reachable.
+    /// Returns the time since which a majority of the voters has been unreachable.
     pub(crate) fn majority_missing_since_ms(&self) -> Option<u64> {
         self.serving.majority.missing_since_ms()
     }
@@ -98,12 +97,12 @@ impl<R> Requests<R> {
         self.serving.majority.stays_lost()
     }
 
-    /// Returns whether calls wait for the first entry of a cluster that this server has founded.
+    /// Returns whether calls wait for the first entry of a cluster that this server has bootstrapped.
     pub(crate) fn awaits_first_entry(&self) -> bool {
         self.serving.founding_until_ms.is_some()
     }
 
-    /// Begins that wait.
+    /// Lets calls wait for the first entry of a new cluster, for half of the call timeout.
     pub(crate) fn await_first_entry(&mut self, timing: &Timing, now_ms: u64) {
         self.serving.founding_until_ms = Some(now_ms + timing.call_ms() / 2);
     }
@@ -113,9 +112,9 @@ impl<R> Requests<R> {
         !leadership.is_local() && now_ms >= self.serving.informed_ms + raft.timing().call_ms() / 2
     }
 
-    /// Handles the end of the link to `peer`, and returns whether writes now count as undelivered. A slow
-    /// link does not break, so one to a living leader that breaks with overdue writes has dropped them.
-    /// That counts for a fixed time, because only a further large write could show that the path works again.
+    /// Handles the end of the link to `peer`, and returns whether writes now count as undelivered.
+    ///
+    /// A link that is merely slow does not break. So if the link to a live leader breaks while writes are overdue, the path is dropping them. That state lasts for a fixed time, because only another large write could show that the path works again.
     pub(crate) fn link_ended(
         &mut self,
         peer: NodeId,
@@ -139,12 +138,12 @@ impl<R> Requests<R> {
         now_ms >= self.serving.ask_at_ms
     }
 
-    /// Notes that it has done so.
+    /// Records that this server has asked for another leader, which it must not repeat soon.
     pub(crate) fn asked_for_leader(&mut self, timing: &Timing, now_ms: u64) {
         self.serving.ask_at_ms = now_ms + ASK_CALLS * timing.call_ms();
     }
 
-    /// Updates the evidence that depends on the time. `is_dead` is the opinion of gossip.
+    /// Updates the time-dependent outage conditions: a lost majority, a stalled log, and undelivered writes. `is_dead` returns whether gossip considers a member dead.
     pub(crate) fn update_evidence(
         &mut self,
         is_dead: impl Fn(NodeId) -> bool,
@@ -154,18 +153,19 @@ impl<R> Requests<R> {
         let serving = &mut self.serving;
         let leadership = cx.leadership;
         let raft = &*cx.raft;
+
         let is_reachable = |id| id == leadership.local || cx.peers.is_connected(id) && !is_dead(id);
         let configuration = raft.configuration();
         let has_leader = leadership.leader.is_some();
         if let Some(missing) =
             serving.majority.observe(configuration, is_reachable, has_leader, raft.timing(), now_ms)
-            // The advice to recover would make a second cluster beside the outdated members.
+            // Do not log the advice to force a recovery while members with an outdated release run. Following it would create a second cluster beside theirs.
             && !cx.peers.outdated().any(|id| configuration.contains(id))
         {
             cx.output.event(Event::NoMajority(missing));
         }
 
-        // The store may run ahead of a stalled disk, and then serves.
+        // The store may apply entries ahead of a stalled disk. That counts as progress, because the server can still serve.
         let available = raft.available_index();
         let has_advanced = std::mem::replace(&mut serving.available, available) < available;
         if has_advanced || !has_leader && !serving.is_stalled || !raft.lacks(serving.committed) {
@@ -180,9 +180,9 @@ impl<R> Requests<R> {
         serving.founding_until_ms.take_if(|until_ms| now_ms >= *until_ms);
     }
 
-    /// Logs a change of the reason for which clients are sent away.
+    /// Logs a change of the reason why this server rejects calls.
     pub(crate) fn report_outage(&mut self, reason: Option<Unready>, output: &mut Output<R>) {
-        // Every new server begins as one that is not admitted, or is restored. A lost majority has its own event.
+        // Every new server starts as not admitted or restored, so those are not outages. A lost majority has its own event.
         let unlogged = [Unready::NotAdmitted, Unready::Restored, Unready::NoMajority];
         let reason = reason.filter(|it| !unlogged.contains(it));
         if std::mem::replace(&mut self.serving.logged, reason) != reason {

@@ -5,11 +5,7 @@
 //!                               └─ follower: forward ──> forwarded ─> committed | lost
 //! ```
 //!
-//! Writes that arrive while earlier batches are in flight form the next one, for about a millisecond at
-//! most ([`Flow`]). So batches are small when the store is idle and large when it is busy. A batch with an unknown
-//! outcome is never sent again: its writes fail as
-//! [`Failure::OutcomeUnknown`](crate::replica::Failure::OutcomeUnknown). A change of the leader alone leaves
-//! no outcome unknown: the committed entries show it (`forwarding`).
+//! Writes that arrive while earlier batches are in flight form the next batch, for about a millisecond at most ([`Flow`]). So batches are small when the store is idle and large when it is busy. A batch with an unknown outcome is never sent again: its writes fail as [`Failure::OutcomeUnknown`](crate::replica::Failure::OutcomeUnknown). A change of the leader alone leaves no outcome unknown, because the committed entries show whether a batch was committed (`forwarding`).
 //!
 //! Renewals of leases have a queue of their own, which goes first. [`Flow`] decides when a batch leaves.
 
@@ -29,7 +25,7 @@ use crate::types::{
 const MAX_BATCH_BYTES: usize = 1 << 20;
 /// A batch closes at this number of commands. The last group or forwarded batch in it may exceed that.
 const MAX_BATCH_COMMANDS: u32 = 16 << 10;
-/// A batch closes at this age, because its commands expire together.
+/// A batch closes at this age. Its commands time out together, so they must have arrived at about the same time.
 const MAX_BATCH_AGE_MS: u64 = 100;
 
 /// The requester of consecutive commands in a batch.
@@ -45,28 +41,28 @@ pub(crate) enum Waiter<R> {
         id: u64,
         /// The number of commands.
         count: u32,
-        /// The state of the follower's knowledge of their place in the log.
+        /// How the follower learns the position of its commands in the log.
         placement: Placement,
     },
-    /// A follower that cannot apply its one command, and waits for the result.
+    /// A follower with a full log, which has delegated one command and waits for the result.
     Delegated {
         /// The follower.
         from: NodeId,
         /// The follower's number for the command.
         id: u64,
     },
-    /// This server itself, with one command.
+    /// This server itself, with one maintenance command: a compaction or an upgrade.
     Upkeep,
 }
 
-/// The way in which a follower learns the place of its commands in the log.
+/// Says how a follower learns the position of its forwarded commands in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Placement {
-    /// The leader must answer.
+    /// The leader must send the position in a message, and has not done so yet.
     Untold,
-    /// The first command names the batch, which is not proposed yet.
+    /// The commands begin with their batch id, which the follower will find in the log. They are not appended yet.
     Named,
-    /// The follower knows the place or will find it, and answers its clients itself.
+    /// The commands are appended. The follower has their position or will find it, and responds to its clients itself.
     Known,
 }
 
@@ -80,11 +76,11 @@ impl<R> Waiter<R> {
     }
 }
 
-/// The limit that a batch counts against while it is in flight.
+/// Selects the limit on batches in flight that a batch counts against.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Class {
     Writes,
-    /// It was cut off the front of a batch of writes, and only the last part of that counts.
+    /// A part that was split off the front of a batch of writes. It counts against no limit, because only the last part of a split batch does.
     Part,
     Renewals,
 }
@@ -93,14 +89,14 @@ pub(super) enum Class {
 #[derive(Debug)]
 pub(crate) struct Batch<R> {
     pub(super) builder: EntryBuilder,
-    /// In the order of their commands. Their counts add up to the builder's.
+    /// The requesters, in the order of their commands. Their command counts add up to the builder's.
     pub(super) waiters: Vec<Waiter<R>>,
     /// The time when the first command arrived.
     pub(super) since_ms: u64,
-    /// The time when it was last forwarded.
+    /// The time when the batch was last forwarded.
     sent_ms: u64,
     pub(super) class: Class,
-    /// The [most bytes](max_copied_bytes) that its commands copy. The last part of a cut batch has all.
+    /// An [upper bound](max_copied_bytes) on the bytes that the commands copy from existing values. If a batch is split, its last part keeps the whole amount.
     pub(super) copied_bytes: usize,
     /// The term of its [`Proposal`](crate::replica::message::Proposal), if it was forwarded as one.
     pub(super) term: Option<Term>,
@@ -136,7 +132,7 @@ impl<R> Batch<R> {
         })
     }
 
-    /// Returns the batch as one that has `place` in the log.
+    /// Converts the batch into one that is at `place` in the log.
     pub(super) fn at(self, place: Place) -> Proposed<R> {
         let Batch { builder, waiters, since_ms, sent_ms, class, copied_bytes, .. } = self;
         Proposed {
@@ -150,10 +146,10 @@ impl<R> Batch<R> {
         }
     }
 
-    /// Takes the commands of the first waiters that fit into `max_bytes`, or of the first one. Returns
-    /// `None` if that would be the whole batch.
+    /// Splits off the commands of as many leading waiters as fit into `max_bytes`, but at least one waiter. Returns `None` if that would be the whole batch.
     fn cut(&mut self, max_bytes: usize) -> Option<Batch<R>> {
         let body = Some(self.builder.body()).filter(|body| body.len() > max_bytes)?;
+
         let mut sizes = command_sizes(body);
         let mut taken = 0;
         let mut count = 0;
@@ -163,25 +159,28 @@ impl<R> Batch<R> {
             if taken > 0 && len_bytes + more_bytes > max_bytes {
                 break;
             }
-            taken = taken + 1;
-            count = count + waiter.count();
-            len_bytes = len_bytes + more_bytes;
+            taken += 1;
+            count += waiter.count();
+            len_bytes += more_bytes;
         }
         drop(sizes);
+
         let rest = Some(&body[len_bytes..]).filter(|rest| !rest.is_empty())?;
+        debug_assert!(taken < self.waiters.len(), "the remaining commands have a waiter");
         let parts = [(&body[..len_bytes], count), (rest, self.builder.count() - count)];
         let [builder, rest] = parts.map(|(commands, count)| {
             let mut builder = EntryBuilder::new(EntryKind::Commands, commands.len());
             builder.push_encoded(commands, count);
             builder
         });
+
         self.builder = rest;
         let waiters = self.waiters.drain(..taken).collect();
         Some(Batch { builder, waiters, class: Class::Part, copied_bytes: 0, ..*self })
     }
 }
 
-/// A batch that has a place in the log. This server proposed it, or the leader did.
+/// A batch whose position in the log is known. Either this server has proposed it, or the leader has.
 #[derive(Debug)]
 pub(super) struct Proposed<R> {
     pub(super) place: Place,
@@ -193,23 +192,23 @@ pub(super) struct Proposed<R> {
     pub(super) copied_bytes: usize,
 }
 
-/// All writes that this server has accepted and not answered.
+/// All writes that this server has accepted and not yet responded to.
 #[derive(Debug)]
 pub(super) struct Writes<R> {
-    /// Writes join the last batch, unless it is closed.
+    /// The batches that are neither proposed nor forwarded yet. New writes join the last one, unless it is closed.
     pub(super) queue: VecDeque<Batch<R>>,
-    /// The same for the commands that renew leases.
+    /// Like `queue`, for the commands that renew leases.
     renewals: VecDeque<Batch<R>>,
-    /// In ascending order of their places.
+    /// The uncommitted batches whose position in the log is known, in ascending order of position.
     proposed: Vec<Proposed<R>>,
-    /// Batches without a known place, by that leader and their number.
+    /// The forwarded batches whose position in the log is not known yet, by receiving leader and batch number.
     pub(super) forwarded: BTreeMap<(NodeId, u64), Batch<R>>,
-    /// The name of the next forwarded batch.
+    /// The id of the next forwarded batch.
     next: BatchId,
     pub(super) flow: Flow,
     /// The size of the last batch that left the queue.
     last_bytes: usize,
-    /// The time at which a write was forwarded that was given up, if the leader has received none since.
+    /// The send time of a forwarded batch that was abandoned before the leader received it. It is cleared when the leader receives any batch.
     given_up_ms: Option<u64>,
 }
 
@@ -229,7 +228,7 @@ impl<R> Writes<R> {
         }
     }
 
-    /// Returns the size of the queue of renewals, or of that of the other writes.
+    /// Returns the size of the queued lease renewals if `of_renewals` is set, and otherwise of the other queued writes.
     pub(super) fn queued_bytes(&self, of_renewals: bool) -> usize {
         queued_bytes(if of_renewals { &self.renewals } else { &self.queue })
     }
@@ -245,20 +244,20 @@ impl<R> Writes<R> {
         forwarded.chain(proposed).sum()
     }
 
-    /// Returns the most bytes that all writes copy from present values.
+    /// Returns an upper bound on the bytes that all pending writes copy from existing values.
     pub(super) fn copied_bytes(&self) -> usize {
         let batches = self.queue.iter().chain(self.forwarded.values());
         let proposed = self.proposed.iter().map(|proposed| proposed.copied_bytes);
         batches.map(|batch| batch.copied_bytes).chain(proposed).sum()
     }
 
-    /// Adds a command of this server before all others.
+    /// Queues a maintenance command of this server ahead of all other writes.
     pub(super) fn push_first(&mut self, command: &Command, now_ms: u64) {
         let since_ms = self.queue.front().map_or(now_ms, |first| first.since_ms);
         self.queue.push_front(Batch::of(Waiter::Upkeep, command, since_ms));
     }
 
-    /// Adds the command of a client or of this server.
+    /// Adds a single command to the open batch of its queue.
     pub(super) fn push(&mut self, waiter: Waiter<R>, command: &Command, now_ms: u64) {
         let batch = self.open_batch(command.is_renewal(), command.len_bytes(), now_ms);
         batch.builder.push(command);
@@ -274,7 +273,7 @@ impl<R> Writes<R> {
         batch.waiters.push(waiter);
     }
 
-    /// Adds the encoded commands of clients, one for each reply handle, as those of `user`.
+    /// Adds already encoded commands, one for each reply handle. They are executed on behalf of `user`.
     pub(super) fn push_group(
         &mut self,
         replies: Vec<R>,
@@ -291,7 +290,7 @@ impl<R> Writes<R> {
         batch.waiters.extend(replies.into_iter().map(Waiter::Local));
     }
 
-    /// Adds a batch that a follower forwarded. If it has an `origin`, its name goes before it.
+    /// Adds a batch that a follower has forwarded. If it has an `origin`, a command with its batch id precedes it.
     pub(super) fn push_forwarded(
         &mut self,
         from: NodeId,
@@ -300,7 +299,7 @@ impl<R> Writes<R> {
         commands: &Bytes,
         now_ms: u64,
     ) -> Result<(), CommandError> {
-        // A malformed batch must not open one here, which would stay empty.
+        // Validate first. Otherwise a malformed batch would open a new batch here, which would stay empty.
         let mut copied_bytes = 0;
         let mut count = inspect_commands(commands, |txn| copied_bytes += max_copied_bytes(txn))?;
         if count == 0 && origin.is_none() {
@@ -308,6 +307,7 @@ impl<R> Writes<R> {
         } else if has_upgrade(commands) {
             return Err(CommandError::Upgrade);
         }
+
         let is_renewal = origin.is_none() && are_renewals(commands);
         let batch = self.open_batch(is_renewal, commands.len(), now_ms);
         if let Some(origin) = origin {
@@ -315,13 +315,17 @@ impl<R> Writes<R> {
         }
         batch.builder.push_encoded(commands, count);
         batch.copied_bytes += copied_bytes;
-        count += u32::from(origin.is_some());
+
+        if origin.is_some() {
+            // The batch id is a command too.
+            count += 1;
+        }
         let placement = origin.map_or(Placement::Untold, |_| Placement::Named);
         batch.waiters.push(Waiter::Forwarded { from, id, count, placement });
         Ok(())
     }
 
-    /// Puts a batch that the leader refused back into the queue, which is in the order of age.
+    /// Puts a batch that the leader has rejected back into its queue, which is ordered by age.
     pub(super) fn push_refused(&mut self, batch: Batch<R>) {
         let queue =
             if batch.class == Class::Renewals { &mut self.renewals } else { &mut self.queue };
@@ -334,7 +338,7 @@ impl<R> Writes<R> {
         self.renewals.drain(..).chain(self.queue.drain(..)).collect()
     }
 
-    /// Takes the next batch of renewals, unless it must wait. With `takes_all`, the open one waits for no further ones.
+    /// Takes the next batch of renewals, unless it must wait. With `takes_all`, the open batch does not wait for more renewals to join it.
     pub(super) fn next_renewals(
         &mut self,
         route: Route,
@@ -349,12 +353,12 @@ impl<R> Writes<R> {
         self.renewals.pop_front_if(|_| is_due)
     }
 
-    /// Takes the next batch of the other writes, or its first part, unless it must wait.
+    /// Takes the next batch of writes other than renewals, or its first part, unless it must wait.
     pub(super) fn next_batch(&mut self, route: Route, now_ms: u64) -> Option<Batch<R>> {
         let is_closed = self.queue.len().checked_sub(1)? > 0;
         let in_flight = self.in_flight(Class::Writes);
 
-        // Batches that have failed never arrive.
+        // Failed batches are never acknowledged. So clear a window once nothing is in flight, or they would occupy it forever.
         if self.proposed.is_empty() {
             self.flow.uncommitted.clear();
         }
@@ -373,7 +377,7 @@ impl<R> Writes<R> {
         Some(batch)
     }
 
-    /// Notes whether a batch in flight was sent before `cutoff_ms`.
+    /// Marks the flow as overdue if any batch in flight was sent before `cutoff_ms`.
     pub(super) fn notice_overdue(&mut self, cutoff_ms: u64) {
         let forwarded = self.forwarded.values().map(|batch| batch.sent_ms);
         let proposed = self.proposed.iter().map(|proposed| proposed.sent_ms);
@@ -394,7 +398,7 @@ impl<R> Writes<R> {
         self.proposed(proposed);
     }
 
-    /// Notes that a leader has received a forwarded batch.
+    /// Records that a leader has received a forwarded batch.
     pub(super) fn received(&mut self, from: NodeId, id: u64, now_ms: u64) {
         self.given_up_ms = None;
         if self.forwarded.contains_key(&(from, id)) {
@@ -402,33 +406,33 @@ impl<R> Writes<R> {
         }
     }
 
-    /// Returns the time at which the oldest batch was forwarded that the leader has not received.
+    /// Returns the send time of the oldest forwarded batch that the leader has not received.
     fn unreceived_since_ms(&self) -> Option<u64> {
         self.flow.unreceived.oldest_ms().filter(|_| !self.forwarded.is_empty())
     }
 
-    /// Returns the same time, but also counts the batches that were given up, and forgets those.
+    /// Like [`unreceived_since_ms`](Writes::unreceived_since_ms), but also counts abandoned batches, and then forgets those.
     pub(super) fn take_undelivered_ms(&mut self) -> Option<u64> {
         self.given_up_ms.take().or(self.unreceived_since_ms())
     }
 
-    /// Forgets the batches that were given up under an earlier leader.
+    /// Forgets the batches that were abandoned under an earlier leader.
     pub(super) fn term_changed(&mut self) {
         self.given_up_ms = None;
     }
 
-    /// Records the place of a batch.
+    /// Records a batch whose position in the log is known.
     pub(super) fn proposed(&mut self, proposed: Proposed<R>) {
         let position = self.proposed.partition_point(|other| other.place <= proposed.place);
         self.proposed.insert(position, proposed);
     }
 
-    /// Takes a forwarded batch that its receiver has answered.
+    /// Removes and returns the forwarded batch that a response from `from` refers to.
     pub(super) fn answered(&mut self, from: NodeId, id: u64) -> Option<Batch<R>> {
         self.forwarded.remove(&(from, id))
     }
 
-    /// Records a batch that is sent to the leader. Returns its name and commands.
+    /// Records a batch that is being forwarded to the leader. Returns its id and its encoded commands.
     pub(super) fn forward(&mut self, to: NodeId, batch: Batch<R>, now_ms: u64) -> (BatchId, Bytes) {
         let len_bytes = batch.builder.len_bytes();
         let is_divisible = batch.waiters.len() > 1;
@@ -436,7 +440,7 @@ impl<R> Writes<R> {
         self.number(to, Batch { sent_ms: now_ms, ..batch })
     }
 
-    /// Records a command that the leader will answer. Returns its number and its encoding.
+    /// Records a command that is being delegated to the leader. Returns its number and its encoding.
     pub(super) fn delegate(
         &mut self,
         to: NodeId,
@@ -448,7 +452,7 @@ impl<R> Writes<R> {
         (id.number, command)
     }
 
-    /// Returns a new name for a forwarded batch.
+    /// Allocates the id for the next forwarded batch.
     pub(super) fn take_name(&mut self) -> BatchId {
         let next = BatchId { number: self.next.number + 1, ..self.next };
         std::mem::replace(&mut self.next, next)
@@ -461,8 +465,9 @@ impl<R> Writes<R> {
         (id, commands)
     }
 
-    /// Places the proposals of this process that a committed entry names. Takes the waiters of those
-    /// that can never be committed: they are of an earlier term, or a later proposal has passed them.
+    /// Looks for the ids of this process's forwarded batches in a committed entry, and records their positions.
+    ///
+    /// Returns the waiters of the batches that can now never be committed: those of an earlier term, and those that a later batch has overtaken.
     pub(super) fn find_proposals(&mut self, entry: &Entry) -> Vec<Waiter<R>> {
         let index = entry.index();
         let term = entry.term();
@@ -471,6 +476,7 @@ impl<R> Writes<R> {
         if self.forwarded.is_empty() {
             return Vec::new();
         }
+
         for (id, position) in entry.commands().batches().filter(|(id, _)| id.origin == origin) {
             passed = id.number;
             let is_named = |(_, number): &(NodeId, u64), batch: &mut Batch<R>| {
@@ -481,13 +487,14 @@ impl<R> Writes<R> {
                 self.proposed(batch.at(Place { index, position, term }));
             }
         }
+
         let is_lost = |(_, number): &(NodeId, u64), batch: &mut Batch<R>| {
             batch.term.is_some_and(|own| own < term || *number < passed)
         };
         self.forwarded.extract_if(.., is_lost).flat_map(|(_, batch)| batch.waiters).collect()
     }
 
-    /// Takes the waiters of the placed batches that can never be committed, now that this entry is.
+    /// Takes the waiters of the proposed batches that can never be committed, now that the entry at `index` is committed with `term`.
     pub(super) fn superseded(&mut self, index: Index, term: Term) -> Vec<Waiter<R>> {
         let is_superseded = |Proposed { place, .. }: &mut Proposed<R>| {
             place.term < term || place.index == index && place.term != term
@@ -495,8 +502,7 @@ impl<R> Writes<R> {
         self.proposed.extract_if(.., is_superseded).flat_map(|proposed| proposed.waiters).collect()
     }
 
-    /// Takes the waiters of the committed entry at `index`, each with the number of its first
-    /// command in the entry.
+    /// Takes the waiters of the committed entry at `index`, each with the position of its first command in the entry.
     pub(super) fn committed(
         &mut self,
         index: Index,
@@ -525,7 +531,7 @@ impl<R> Writes<R> {
         proposed.chain(forwarded.flat_map(|batch| batch.waiters)).collect()
     }
 
-    /// Takes the waiters of the batches that need an answer from their receiver, if that is lost.
+    /// Takes the waiters of the forwarded batches that need a response from their receiver, if `is_lost` returns true for them. Batches with an id in the log need no response, and stay.
     pub(super) fn give_up_forwarded(
         &mut self,
         is_lost: impl Fn(NodeId, &Batch<R>) -> bool,
@@ -537,7 +543,7 @@ impl<R> Writes<R> {
         lost.flat_map(|(_, batch)| batch.waiters).collect()
     }
 
-    /// Takes the waiters since before `cutoff_ms` whose commands were neither proposed nor forwarded.
+    /// Takes the waiters of the batches that have been queued since before `cutoff_ms`, and were neither proposed nor forwarded.
     pub(super) fn expire_queued(&mut self, cutoff_ms: u64) -> Vec<Waiter<R>> {
         let mut not_done = Vec::new();
         for queue in [&mut self.renewals, &mut self.queue] {
@@ -548,7 +554,7 @@ impl<R> Writes<R> {
         not_done
     }
 
-    /// Takes the waiters since before `cutoff_ms` whose commands are in flight.
+    /// Takes the waiters of the batches in flight whose first command arrived before `cutoff_ms`.
     pub(super) fn expire_in_flight(&mut self, cutoff_ms: u64) -> Vec<Waiter<R>> {
         let mut unknown = Vec::new();
         for proposed in self.proposed.iter_mut().filter(|entry| entry.since_ms < cutoff_ms) {
@@ -559,7 +565,7 @@ impl<R> Writes<R> {
         unknown
     }
 
-    /// Returns whether all writes are answered.
+    /// Returns whether no write is queued or in flight.
     pub(super) fn is_empty(&self) -> bool {
         self.queue.is_empty()
             && self.renewals.is_empty()
@@ -567,18 +573,18 @@ impl<R> Writes<R> {
             && self.forwarded.is_empty()
     }
 
-    /// Returns the last batch of a queue, or a new one if that is closed or lacks the room for
-    /// `len_bytes` more.
+    /// Returns the last batch of a queue, or a new one if that is closed or has no space for `len_bytes` more.
     fn open_batch(&mut self, is_renewal: bool, len_bytes: usize, now_ms: u64) -> &mut Batch<R> {
-        // Under load, batches have similar sizes, and a buffer that grows copies its commands again.
-        // Without the margin, every other batch would grow.
+        // Preallocate a quarter more than the last batch had. Under load, batches have similar sizes, and growing the buffer copies its commands again. Without the margin, every other batch would have to grow.
         let is_busy = !is_renewal && self.proposed.len() + self.forwarded.len() > 0;
         let expected_bytes =
             if is_busy { (self.last_bytes / 4 * 5).min(MAX_BATCH_BYTES) } else { 0 };
+
         let (queue, class) = match is_renewal {
             true => (&mut self.renewals, Class::Renewals),
             false => (&mut self.queue, Class::Writes),
         };
+
         let is_open = |batch: &Batch<R>| {
             batch.builder.len_bytes() + len_bytes <= MAX_BATCH_BYTES
                 && batch.builder.count() < MAX_BATCH_COMMANDS
@@ -648,7 +654,7 @@ mod tests {
         Command::Lease(LeaseCommand::Renew(vec![7])).by(UserId(3))
     }
 
-    /// Returns the number and the ticket of each command of an entry that has a waiter.
+    /// Commits the entry at `index`, and returns the command position and the ticket of each of its waiters.
     fn committed(writes: &mut Writes<u64>, index: u64) -> Vec<(u32, u64)> {
         let committed = writes.committed(Index(index), Term(1));
         committed.map(|(at, waiter)| (at, tickets(&[waiter])[0])).collect()
@@ -685,7 +691,7 @@ mod tests {
             let batch = Batch::of(Waiter::Local(ticket), &set("a", 1), 0);
             let (id, commands) =
                 follower.forward(NodeId(1), Batch { term: Some(Term(1)), ..batch }, 0);
-            // The second one arrives, and one of an earlier process has the number of each.
+            // Only the second proposal reaches the log. For each one, the log also has a batch with the same number from an earlier process, which must not match.
             for origin in [Some(8), (ticket == 2).then_some(id.origin)].into_iter().flatten() {
                 let pushed =
                     leader.push_forwarded(NodeId(2), id.number, Some(origin), &commands, 0);
