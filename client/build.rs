@@ -17,7 +17,7 @@ const PROTO_FILES: [&str; 9] = [
     "google/rpc/error_details.proto",
 ];
 
-/// The messages with a password, its hash or a token. They get no `Debug`.
+/// The messages that contain a password, its hash or a token. They do not derive `Debug`, so that no log can print the secret.
 const SECRETS: [&str; 5] = [
     ".authpb.User",
     ".etcdserverpb.AuthenticateRequest",
@@ -26,7 +26,7 @@ const SECRETS: [&str; 5] = [
     ".etcdserverpb.AuthUserChangePasswordRequest",
 ];
 
-/// The public messages that may gain fields.
+/// The public messages to which a later release may add fields. They are marked `#[non_exhaustive]`.
 const GROWING: [&str; 12] = [
     ".api.Server",
     ".mokv.v1.BrowseEntry",
@@ -45,11 +45,13 @@ const GROWING: [&str; 12] = [
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed={PROTO_ROOT}");
     let mut descriptors = protox::compile(PROTO_FILES, [PROTO_ROOT])?;
-    // prost would turn `peerURLs` into `peer_ur_ls`.
+
+    // Renames fields such as `peerURLs`, for which prost would generate the name `peer_ur_ls`.
     let messages = descriptors.file.iter_mut().flat_map(|file| &mut file.message_type);
     for field in messages.flat_map(|message| &mut message.field) {
         field.name = Some(field.name().replace("URLs", "_urls"));
     }
+
     let mut config = Config::new();
     for name in GROWING {
         config.message_attribute(name, "#[non_exhaustive]");

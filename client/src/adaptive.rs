@@ -1,20 +1,18 @@
-//! Sizes pages, batches and the requests in flight by the speed of the link.
+//! Adapts the size of pages and batches, and the number of requests in flight, to the speed of the network.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-/// The time beyond the shortest round trip that a quick response may take, however near the server is.
+/// A response counts as quick if it takes at most this much longer than the shortest round trip, even if that round trip is tiny.
 const MIN_TRANSFER_TIME: Duration = Duration::from_millis(250);
-/// The most time beyond the shortest round trip that a quick response may take. Other requests wait behind it.
+/// A response never counts as quick if it takes this much longer than the shortest round trip. The cap bounds the delay of the requests that are queued behind it.
 const MAX_TRANSFER_TIME: Duration = Duration::from_secs(1);
-/// The largest step of growth. A rate limiter lets a first burst pass at once, so one response proves little.
+/// The largest factor by which one response can raise the limit. A rate limiter on the path lets a first burst through at full speed, so a single quick response may overstate the bandwidth.
 const MAX_GROWTH: f64 = 4.0;
 
 /// A limit on the size of a transfer, in any unit, that adapts to the time that responses take.
 ///
-/// It begins at the smallest size, grows while responses are quick, and halves after a slow one. A response is
-/// quick if it takes at most about five times the shortest round trip, so a distant server is kept busy too. The limit
-/// never grows to a size that would need more than 40% of the timeout at the observed rate.
+/// The limit starts at the smallest size, grows while responses are quick, and halves after a slow response. A response is quick if it takes at most about five times the shortest round trip, so the link to a distant server is kept busy too. The limit never grows to a size that would need more than 40% of the timeout at the observed rate.
 ///
 /// ```
 /// use std::time::Duration;
@@ -40,13 +38,13 @@ impl AdaptiveLimit {
         AdaptiveLimit { limit: *range.start(), range, timeout, shortest_round_trip: None }
     }
 
-    /// Returns the present limit.
+    /// Returns the current limit.
     #[must_use]
     pub fn get(&self) -> usize {
         self.limit
     }
 
-    /// Returns the shortest time of a response, or zero before the first.
+    /// Returns the shortest response time that was observed, or zero before the first response.
     #[must_use]
     pub fn round_trip(&self) -> Duration {
         self.shortest_round_trip.unwrap_or_default()
@@ -54,8 +52,7 @@ impl AdaptiveLimit {
 
     /// Adapts the limit to a response that took `elapsed`.
     ///
-    /// `limit` is the limit at the time of the request, and `size` is what was transferred, including the earlier
-    /// requests that were then in flight. The responses to one window of requests thus change the limit only once.
+    /// `limit` is the value that the limit had when the request was sent. `size` is the amount that was transferred, including the earlier requests that were in flight at that time. The new limit is derived from these two, so the responses to one window of concurrent requests change it only once.
     pub fn observe(&mut self, limit: usize, size: usize, elapsed: Duration) {
         let round_trip = self.shortest_round_trip.map_or(elapsed, |shortest| shortest.min(elapsed));
         self.shortest_round_trip = Some(round_trip);
@@ -63,19 +60,19 @@ impl AdaptiveLimit {
         let quick = (round_trip + transfer_time).min(self.timeout / 5 * 2);
 
         if elapsed <= quick {
-            // This assumes that the size has caused all of the time, which errs on the small side.
+            // Assumes that all of `elapsed` was transfer time. That underestimates the bandwidth, which is the safe direction.
             let growth = quick.div_duration_f64(elapsed).min(MAX_GROWTH);
             let grown = (size as f64 * growth) as usize;
             self.limit = self.limit.max(grown).min(*self.range.end());
         } else if limit <= *self.range.start() {
-            // Nothing smaller can be tried, so the round trip has grown, as after a failover to a distant member.
+            // The request already had the smallest size, so the delay must come from a longer round trip, as after a failover to a distant member.
             self.shortest_round_trip = Some(elapsed);
         } else if elapsed > quick * 3 / 2 {
             self.limit = self.limit.min(limit / 2).max(*self.range.start());
         }
     }
 
-    /// Returns to the smallest size, after a request has failed.
+    /// Resets the limit to the smallest size. Call it after a request has failed.
     pub fn reset(&mut self) {
         self.limit = *self.range.start();
     }
@@ -93,8 +90,7 @@ mod tests {
         AdaptiveLimit::new(SMALLEST..=LARGEST, TIMEOUT)
     }
 
-    /// Makes requests one after the other. Returns the longest time of one, and the share of the time in which
-    /// the link was busy.
+    /// Simulates sequential requests on a link. Returns the longest response time, and the fraction of the time in which the link was busy.
     fn transfer(limit: &mut AdaptiveLimit, kbits: f64, round_trip_ms: u64) -> (Duration, f64) {
         let mut longest = Duration::ZERO;
         let mut busy = Duration::ZERO;

@@ -6,19 +6,18 @@ use crate::proto::etcdserverpb as pb;
 use crate::proto::etcdserverpb::auth_client::AuthClient;
 use crate::request::MAX_RESPONSE_BYTES;
 
-/// Defines a method of the client for each method of the service with the same name.
+/// Defines one method of `Client` for each row. The method calls the RPC of the same name in etcd's `Auth` service.
 macro_rules! calls {
     ($($(#[$doc:meta])+ $intent:ident $name:ident($request:ident) -> $response:ident;)+) => {
         impl Client {$(
             $(#[$doc])+
             ///
             /// # Errors
-            /// [`Error::Invalid`] when the present users and roles do not allow the request. After any
-            /// error but [`Error::OutcomeUnknown`], nothing was changed.
+            /// [`Error::Invalid`] when the request conflicts with the current users and roles. After any error except [`Error::OutcomeUnknown`], nothing was changed.
             pub async fn $name(&self, request: pb::$request) -> Result<pb::$response, Error> {
-                self.call(Intent::$intent, |this| {
-                    let request = this.request(request.clone());
-                    let client = AuthClient::new(this.channel);
+                self.call(Intent::$intent, |attempt| {
+                    let request = attempt.request(request.clone());
+                    let client = AuthClient::new(attempt.channel);
                     let mut client = client.max_decoding_message_size(MAX_RESPONSE_BYTES);
                     async move { Ok(client.$name(request).await?.into_inner()) }
                 })
@@ -43,11 +42,11 @@ calls! {
     Read user_list(AuthUserListRequest) -> AuthUserListResponse;
     /// Removes a user.
     Write user_delete(AuthUserDeleteRequest) -> AuthUserDeleteResponse;
-    /// Sets a password, and revokes the user's tokens. A user with `no_password` ignores it.
+    /// Sets a user's password, and revokes the user's tokens. For a user that was created with `no_password`, the password is ignored.
     Write user_change_password(AuthUserChangePasswordRequest) -> AuthUserChangePasswordResponse;
-    /// Gives a role to a user.
+    /// Grants a role to a user.
     Write user_grant_role(AuthUserGrantRoleRequest) -> AuthUserGrantRoleResponse;
-    /// Takes a role from a user.
+    /// Revokes a role from a user.
     Write user_revoke_role(AuthUserRevokeRoleRequest) -> AuthUserRevokeRoleResponse;
     /// Adds a role.
     Write role_add(AuthRoleAddRequest) -> AuthRoleAddResponse;

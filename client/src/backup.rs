@@ -1,8 +1,6 @@
-//! Chooses the member that sends a backup.
+//! Requests a backup, and chooses the member that sends it.
 //!
-//! A server sends its own store, also while it is cut off. So the client first makes a linearizable
-//! read on the same connection: the member that answers has applied every acknowledged write. This
-//! needs nothing but etcd's API. Only a caller that asks for a stale backup gets one without that read.
+//! A server sends a copy of its own store, even while it is partitioned from the cluster and its data is stale. So the client first makes a linearizable read on the same connection: a member that serves this read has applied every acknowledged write. The method needs only etcd's API. [`Client::backup_stale`] skips the read.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,9 +21,9 @@ use crate::request::{MAX_RESPONSE_BYTES, Try, connect_etcd};
 use crate::transfer::TimeLimits;
 use crate::tries::LONGEST_PAUSE;
 
-/// The latest store format of the backups that this release restores.
+/// The latest store format that this release can restore. Each backup request announces it to the server.
 const STORE_FORMAT: u16 = 6;
-/// The head start of each member over the next one. The leader has the most work, and comes late.
+/// The delay between the requests to two consecutive members. The followers are asked before the leader, which has the most work.
 const HEAD_START: Duration = Duration::from_millis(50);
 const UNCONFIRMED: &str = "no member has confirmed that it has every acknowledged write";
 
@@ -59,18 +57,17 @@ impl Backup {
 }
 
 impl Client {
-    /// Copies the store of a member that has every write which was acknowledged before the call.
+    /// Takes a backup from a member that has applied every write which was acknowledged before the call.
     ///
     /// # Errors
-    /// When no member reaches a quorum in time. [`Client::backup_stale`] needs none.
+    /// When no member reaches a quorum in time. [`Client::backup_stale`] needs no quorum.
     pub async fn backup(&self) -> Result<Backup, Error> {
         let deadline = Instant::now() + self.pool.options().timeout;
         self.meet_cluster().await?;
         Ok(Backup { messages: self.current_backup(deadline).await?, is_current: true })
     }
 
-    /// Copies the store of a given endpoint as it is, which may lack acknowledged writes. Of several endpoints, the one
-    /// with the newest data sends the backup. Needs no quorum.
+    /// Takes a backup from one of the client's endpoints, without a quorum. The backup may lack acknowledged writes. If there are several endpoints, the one with the newest data sends it.
     ///
     /// # Errors
     /// When no endpoint began to respond in time.
@@ -79,17 +76,18 @@ impl Client {
         Ok(Backup { messages: self.newest_backup().await?, is_current: false })
     }
 
-    /// Chooses the cluster, logs in, and learns the members. etcd lists none here.
+    /// Makes one call, which binds the client to a cluster, logs in, and fetches the member list. etcd does not serve that list, so its failure is ignored.
     async fn meet_cluster(&self) -> Result<(), Error> {
         let meet = |this| async move { Ok(self.learn_members(this).await.ok()) };
         self.call(Intent::Read, meet).await.map(drop)
     }
 
-    /// Asks all members at once, and returns the backup of the first that reaches a quorum.
+    /// Makes linearizable reads on all members concurrently, and returns the backup stream of the first member whose read succeeds.
     async fn current_backup(&self, deadline: Instant) -> Result<Messages<SnapshotResponse>, Error> {
         let turn = Arc::new(Mutex::new(()));
         let mut tasks = JoinSet::new();
         let (refusals, last_refusal) = watch::channel(String::new());
+
         for (position, addr) in (0..).zip(self.pool.addresses()) {
             let client = self.clone();
             let turn = Arc::clone(&turn);
@@ -124,7 +122,9 @@ impl Client {
         Err(error.unwrap_or(Error::Unavailable { message, is_tls_failure: false }))
     }
 
-    /// Begins a backup after a linearizable read. Only the holder of `turn` begins one.
+    /// Makes a linearizable read, and then opens a backup stream on the same connection.
+    ///
+    /// The stream is opened under the lock, whose guard is returned, so that concurrent attempts do not start several backups.
     async fn open_if_current(
         &self,
         this: Try,
@@ -133,12 +133,14 @@ impl Client {
         let key = Bytes::from_static(b"\0");
         let read = this.request(RangeRequest { key, count_only: true, ..RangeRequest::default() });
         let read = connect_etcd(this.channel.clone()).range(read).await?.into_inner();
+
         let turn = turn.lock_owned().await;
         let transfer = this.channel.transfer.clone();
         let opened = transfer.unless_silent(self.try_limit(Intent::Read), self.open_backup(this));
         let messages =
             opened.await.ok_or_else(|| tonic::Status::unavailable("no backup began"))??;
-        // A proxy may have sent the two calls to different members. etcd sends no header here.
+
+        // A proxy may have routed the read and the backup to different members, so compare their revisions. etcd's backup has no header, and cannot be checked.
         let sent = messages.first.as_ref().and_then(|message| message.header);
         if sent.zip(read.header).is_some_and(|(sent, read)| sent.revision < read.revision) {
             return Err(tonic::Status::unavailable("the backup is outdated"));
@@ -146,7 +148,7 @@ impl Client {
         Ok((messages, turn))
     }
 
-    /// Returns the backup of the given endpoint that has applied the most.
+    /// Opens a backup stream on the seed endpoint that has applied the most, or on the next best one if that fails.
     async fn newest_backup(&self) -> Result<Messages<SnapshotResponse>, Error> {
         let limits = || TimeLimits {
             silence: self.try_limit(Intent::Read),
@@ -160,6 +162,7 @@ impl Client {
             let status = status.await.ok();
             (status.and_then(|it| Some((it.header?.revision, it.raft_applied_index))), addr)
         };
+
         let mut members = join_all(self.pool.seeds().iter().cloned().map(ask)).await;
         members.sort_unstable();
 
@@ -173,6 +176,7 @@ impl Client {
         Err(first_error.expect("a pool has a seed"))
     }
 
+    /// Opens a backup stream on the member of this attempt, and waits for its first message.
     pub(crate) async fn open_backup(
         &self,
         this: Try,

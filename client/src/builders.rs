@@ -1,6 +1,6 @@
 //! Builds the requests of etcd's API, and reads its responses.
 //!
-//! The builders are methods of the generated messages, so a program can mix them with the fields.
+//! The builders are methods of the generated protobuf messages, so a program can combine them with direct access to the fields.
 
 use bytes::Bytes;
 
@@ -17,13 +17,13 @@ use crate::proto::etcdserverpb::{
 use crate::proto::mvccpb::event::EventType;
 use crate::proto::mvccpb::{Event, KeyValue};
 
-/// Converts a number for a message. A negative revision or limit would mean "none".
+/// Converts to the `i64` of etcd's messages, and saturates. A cast could wrap to a negative number, which etcd reads as "no revision" or "no limit".
 pub(crate) fn signed(number: u64) -> i64 {
     number.try_into().unwrap_or(i64::MAX)
 }
 
 impl RangeRequest {
-    /// Returns a linearizable read of the present values, in the order of their keys.
+    /// Returns a request for a linearizable read of the current values, sorted by key.
     ///
     /// ```
     /// use mokv_client::{Keys, RangeRequest, SortOrder, SortTarget};
@@ -37,13 +37,13 @@ impl RangeRequest {
         RangeRequest { key, range_end, ..RangeRequest::default() }
     }
 
-    /// Reads the keys as they were at a revision. 0 is the present.
+    /// Reads the keys as they were at `revision`. 0 means the current revision.
     #[must_use]
     pub fn at_revision(self, revision: u64) -> RangeRequest {
         RangeRequest { revision: signed(revision), ..self }
     }
 
-    /// Reads at most this many keys. 0 is no limit.
+    /// Reads at most this many keys. 0 means no limit.
     #[must_use]
     pub fn limit(self, keys: u64) -> RangeRequest {
         RangeRequest { limit: signed(keys), ..self }
@@ -55,7 +55,7 @@ impl RangeRequest {
         RangeRequest { sort_target: target.into(), sort_order: order.into(), ..self }
     }
 
-    /// Leaves the values out.
+    /// Omits the values from the response.
     #[must_use]
     pub fn keys_only(self) -> RangeRequest {
         RangeRequest { keys_only: true, ..self }
@@ -67,7 +67,7 @@ impl RangeRequest {
         RangeRequest { count_only: true, ..self }
     }
 
-    /// Reads from the memory of any member, however old its data is. That needs no quorum.
+    /// Lets any member serve the read from its local state, which may be arbitrarily stale. The read needs no quorum.
     #[must_use]
     pub fn stale(self) -> RangeRequest {
         RangeRequest { serializable: true, ..self }
@@ -81,13 +81,13 @@ impl PutRequest {
         PutRequest { key, value: value.into(), ..PutRequest::default() }
     }
 
-    /// Removes the key when this lease ends. 0 is no lease.
+    /// Attaches the key to a lease, so that it is removed when the lease ends. 0 means no lease.
     #[must_use]
     pub fn lease(self, id: i64) -> PutRequest {
         PutRequest { lease: id, ..self }
     }
 
-    /// Asks for the version that the write replaces.
+    /// Requests the previous key-value pair in the response.
     #[must_use]
     pub fn with_previous(self) -> PutRequest {
         PutRequest { prev_kv: true, ..self }
@@ -95,15 +95,14 @@ impl PutRequest {
 }
 
 impl DeleteRangeRequest {
-    /// Returns a delete of keys. That of an empty [prefix](Keys::prefix) has no key, so clients and servers
-    /// refuse it.
+    /// Returns a request that deletes `keys`. For an empty [prefix](Keys::prefix), the request has an empty key, which clients and servers reject. That prevents an accidental delete of all keys.
     pub fn new(keys: impl Into<Keys>) -> DeleteRangeRequest {
         let Keys { key, range_end, is_empty_prefix } = keys.into();
         let key = if is_empty_prefix { Bytes::new() } else { key };
         DeleteRangeRequest { key, range_end, prev_kv: false }
     }
 
-    /// Asks for the versions that the delete removes.
+    /// Requests the deleted key-value pairs in the response.
     #[must_use]
     pub fn with_previous(self) -> DeleteRangeRequest {
         DeleteRangeRequest { prev_kv: true, ..self }
@@ -111,31 +110,31 @@ impl DeleteRangeRequest {
 }
 
 impl WatchCreateRequest {
-    /// Returns a watch of all changes of keys from now on.
+    /// Returns a request that watches all changes of `keys` from now on.
     pub fn new(keys: impl Into<Keys>) -> WatchCreateRequest {
         let Keys { key, range_end, .. } = keys.into();
         WatchCreateRequest { key, range_end, ..WatchCreateRequest::default() }
     }
 
-    /// Begins with the changes of this revision. 0 is the next one.
+    /// Starts the watch with the changes of `revision`. 0 means the revision after the current one.
     #[must_use]
     pub fn start_revision(self, revision: u64) -> WatchCreateRequest {
         WatchCreateRequest { start_revision: signed(revision), ..self }
     }
 
-    /// Asks for the version that each change replaces.
+    /// Requests the previous key-value pair in each event.
     #[must_use]
     pub fn with_previous(self) -> WatchCreateRequest {
         WatchCreateRequest { prev_kv: true, ..self }
     }
 
-    /// Leaves the deletes out.
+    /// Filters out delete events.
     #[must_use]
     pub fn puts_only(self) -> WatchCreateRequest {
         WatchCreateRequest { filters: vec![FilterType::Nodelete.into()], ..self }
     }
 
-    /// Leaves the puts out.
+    /// Filters out put events.
     #[must_use]
     pub fn deletes_only(self) -> WatchCreateRequest {
         WatchCreateRequest { filters: vec![FilterType::Noput.into()], ..self }
@@ -181,7 +180,7 @@ impl TxnRequest {
         self
     }
 
-    /// Returns whether any branch deletes a range that has no first key.
+    /// Returns whether any branch, nested or not, has a range delete with an empty start key. An empty prefix produces such a delete.
     pub(crate) fn deletes_empty_prefix(&self) -> bool {
         self.success.iter().chain(&self.failure).any(|operation| match &operation.request {
             Some(Request::RequestDeleteRange(it)) => it.key.is_empty() && !it.range_end.is_empty(),
@@ -208,8 +207,7 @@ operations!(
     RequestTxn(TxnRequest)
 );
 
-/// The left side of a [`Compare`]. For a range, the comparison must hold for every key. The numbers of a
-/// missing key are 0, and every comparison of its value is false.
+/// The left side of a [`Compare`]. For a range, the comparison must hold for every key. For a missing key, the revisions, the version and the lease are 0, and every comparison of the value is false.
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct Operand<T> {
@@ -237,7 +235,7 @@ impl Compare {
         Operand { keys: keys.into(), target: CompareTarget::Create, encode }
     }
 
-    /// Compares the number of writes since the creation.
+    /// Compares the number of writes since the key was created.
     pub fn version(keys: impl Into<Keys>) -> Operand<u64> {
         let encode = |version| TargetUnion::Version(signed(version));
         Operand { keys: keys.into(), target: CompareTarget::Version, encode }
@@ -248,12 +246,12 @@ impl Compare {
         Operand { keys: keys.into(), target: CompareTarget::Lease, encode: TargetUnion::Lease }
     }
 
-    /// Returns a comparison that is true if one of the keys has a value.
+    /// Returns a comparison that is true if at least one of the keys exists.
     pub fn exists(keys: impl Into<Keys>) -> Compare {
         Compare::create_revision(keys).greater_than(0)
     }
 
-    /// Returns a comparison that is true if none of the keys has a value.
+    /// Returns a comparison that is true if none of the keys exists.
     pub fn absent(keys: impl Into<Keys>) -> Compare {
         Compare::create_revision(keys).equals(0)
     }
@@ -300,7 +298,7 @@ impl RangeResponse {
 }
 
 impl TxnResponse {
-    /// Returns the revision of the transaction's writes, or the latest one if it changed nothing.
+    /// Returns the revision of the transaction's writes, or the store's current revision if it changed nothing.
     #[must_use]
     pub fn revision(&self) -> u64 {
         self.header.unwrap_or_default().revision.cast_unsigned()
@@ -324,7 +322,7 @@ impl TxnResponse {
         self.results().map(count).sum()
     }
 
-    /// Returns the responses to the inner transactions that ran, in their order.
+    /// Returns the responses of the nested transactions that ran, in order.
     pub fn inner(&self) -> impl Iterator<Item = &TxnResponse> {
         self.responses.iter().filter_map(|it| match &it.response {
             Some(Response::ResponseTxn(inner)) => Some(inner),
@@ -332,7 +330,7 @@ impl TxnResponse {
         })
     }
 
-    /// Gives the inner transactions this header. Servers leave theirs empty, as etcd does.
+    /// Copies this response's header into all nested transaction responses. mökv and etcd leave their headers empty, so `revision` would return 0 for them.
     pub(crate) fn share_header(&mut self) {
         for result in &mut self.responses {
             if let Some(Response::ResponseTxn(inner)) = &mut result.response {
@@ -342,7 +340,7 @@ impl TxnResponse {
         }
     }
 
-    /// Returns the results of all reads and writes, also of those in inner transactions.
+    /// Returns the results of all reads and writes, also of those in nested transactions.
     fn results(&self) -> Box<dyn Iterator<Item = &Response> + Send + '_> {
         Box::new(self.responses.iter().flat_map(|it| match &it.response {
             Some(Response::ResponseTxn(inner)) => inner.results(),

@@ -11,13 +11,11 @@ use crate::keys::Keys;
 use crate::proto::mvccpb::KeyValue;
 use crate::watch::mirror::{Mirror, MirrorUpdate};
 
-/// A copy of the keys with a prefix, which a task keeps current. Reads make no call. Each sees the keys as
-/// they were at one revision, which may be a little old.
+/// An in-memory copy of the keys with a prefix, which a background task keeps up to date. Reads are local and make no call. Each read sees the keys as they were at a single revision, which may lag slightly behind the cluster.
 ///
-/// While the cache cannot follow the cluster, it keeps its keys, and [`Cache::error`] has the cause. For a cluster that
-/// has come back empty, that is [`Error::GoneBack`].
+/// While the cache cannot follow the cluster, it keeps its keys, and [`Cache::error`] returns the cause. If the cluster has lost its data and restarted empty, that error is [`Error::GoneBack`].
 ///
-/// Clones share the copy. The task ends when the last one is dropped.
+/// Clones share the copy. The task ends when the last clone is dropped.
 #[derive(Clone, Debug)]
 pub struct Cache {
     state: Receiver<State>,
@@ -32,12 +30,10 @@ struct State {
 }
 
 impl Client {
-    /// Reads the keys that begin with `prefix`, and follows their changes. After a compaction, an outage, or
-    /// the cluster's return to an earlier state, the cache reads them again. It keeps its old keys until then,
-    /// and also while a cluster that [has gone back](Error::is_gone_back) lacks most of them.
+    /// Reads the keys that begin with `prefix`, and follows their changes. After a compaction, an outage or a rollback of the cluster, the cache reads all keys again, and serves the old keys until then. It also keeps the old keys while a [rolled-back](Error::is_gone_back) cluster lacks most of them.
     ///
     /// # Errors
-    /// When the first read fails. [`Cache::error`] has later errors.
+    /// When the first read fails. [`Cache::error`] returns later errors.
     pub async fn cache(&self, prefix: impl AsRef<[u8]>) -> Result<Cache, Error> {
         let mut mirror = self.mirror(Keys::prefix(prefix));
         let mut first = State::default();
@@ -52,7 +48,7 @@ impl Mirror {
     /// Does not wait: until the first list, the cache is empty, and its [revision](Cache::revision) is 0.
     ///
     /// # Panics
-    /// Outside a runtime of tokio.
+    /// When called outside a tokio runtime.
     #[must_use]
     pub fn into_cache(mut self) -> Cache {
         self.repeat_all();
@@ -77,13 +73,13 @@ impl Cache {
         self.state.borrow().pairs.get(key.as_ref()).cloned()
     }
 
-    /// Returns all keys with their values, in their order. It copies no value.
+    /// Returns all keys with their values, sorted by key. The values are shared, not copied.
     #[must_use]
     pub fn pairs(&self) -> Vec<KeyValue> {
         self.state.borrow().pairs.values().cloned().collect()
     }
 
-    /// Returns the revision of the last change or list. Writes of other keys do not raise it.
+    /// Returns the revision of the last change or full read of the cached keys. Writes of keys outside the prefix do not raise it.
     #[must_use]
     pub fn revision(&self) -> u64 {
         self.state.borrow().revision
@@ -95,25 +91,24 @@ impl Cache {
         self.state.borrow().cluster_id
     }
 
-    /// Returns the reason why the cache does not follow the cluster now, if there is one. An outage shows
-    /// here after [`Options::timeout`](crate::Options::timeout) and a few seconds.
+    /// Returns the reason why the cache is not following the cluster, or `None` if it is. An outage is reported after [`Options::timeout`](crate::Options::timeout) plus a few seconds.
     #[must_use]
     pub fn error(&self) -> Option<Error> {
         self.state.borrow().error.clone()
     }
 
     /// Waits until the keys or [`Cache::error`] may have changed since the last call on this handle.
-    /// A further error of the [same kind](Error::is_same_kind) is no change. Cancelling the call misses none.
+    /// Another error of the [same kind](Error::is_same_kind) does not count as a change. The call is cancel safe: cancelling it misses no change.
     pub async fn changed(&mut self) {
         if self.state.changed().await.is_err() {
-            // The runtime of the task has shut down.
+            // The background task's runtime has shut down, so the cache will never change again.
             std::future::pending().await
         }
     }
 
-    /// Waits until the cache has the write with this revision, which must have changed a key with the
-    /// prefix. A program can then read its own write. For another revision, such as that of a delete that
-    /// removed nothing, the wait lasts until the next change.
+    /// Waits until the cache contains the write with this revision, so that a program can read its own write.
+    ///
+    /// The write must have changed a key with the prefix. For any other revision, such as that of a delete that removed nothing, the call waits until the next change of the cached keys.
     pub async fn reached(&self, revision: u64) {
         let mut cache = self.clone();
         while cache.revision() < revision {
@@ -136,19 +131,20 @@ impl State {
         }
     }
 
-    /// Copies a pair, which would otherwise keep the buffer of its whole response in memory.
+    /// Inserts a deep copy of `pair`. A shallow clone would keep the buffer of the whole response in memory.
     fn insert(&mut self, pair: &KeyValue) {
         let [key, value] = [&pair.key, &pair.value].map(|bytes| Bytes::copy_from_slice(bytes));
         self.pairs.insert(key.clone(), KeyValue { key, value, ..pair.clone() });
     }
 }
 
+/// Applies the mirror's updates and errors to the shared state. Never returns.
 async fn follow(mut mirror: Mirror, sender: &Sender<State>) {
     loop {
         match mirror.next().await {
             Ok(update) => sender.send_modify(|state| state.apply(update, mirror.cluster_id())),
             Err(error) => {
-                // The error must end with its cause, even if no key changes then.
+                // Forces a full read, whose success clears the error. A resumed watch would clear it only at the next change of a key.
                 mirror.relist();
                 sender.send_if_modified(|state| {
                     let is_new =

@@ -1,4 +1,4 @@
-//! The calls of the client.
+//! The `Client` type: its constructors, the calls for single keys, and the calls that administer a mökv cluster.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -36,14 +36,14 @@ pub struct Client {
     pub(crate) login: Option<Arc<Login>>,
     has_specific_errors: bool,
     pub(crate) pipelines: bool,
-    /// A member has lacked `api.KV`, so the calls for one key use etcd's API.
+    /// Set once a member has responded that it does not implement `api.KV`. From then on, the calls for single keys use etcd's API.
     pub(crate) lacks_native_api: Arc<AtomicBool>,
 }
 
 /// The result of a delete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Deleted {
-    /// The revision of the delete, or the latest one if the key had no value.
+    /// The revision of the delete, or the store's current revision if the key had no value.
     pub revision: u64,
     /// True if the key had a value before.
     pub had_value: bool,
@@ -54,7 +54,7 @@ pub struct Deleted {
 pub struct Value {
     /// The value.
     pub value: Bytes,
-    /// The revision of the write that set it.
+    /// The revision of the write that set the value.
     pub revision: u64,
 }
 
@@ -80,11 +80,10 @@ impl Client {
         }
     }
 
-    /// Creates a client as [`Client::new`] does, whose `verifier` checks the certificates of servers.
-    /// [`Options::tls`] must be set, and have no CA.
+    /// Creates a client as [`Client::new`] does, but checks the certificates of servers with `verifier`. [`Options::tls`] must be set, and must not contain a CA.
     ///
     /// # Errors
-    /// As for [`Client::new`], and without [`Options::tls`].
+    /// Those of [`Client::new`], and [`Error::Invalid`] when [`Options::tls`] is not set.
     pub fn with_verifier(
         endpoints: Vec<String>,
         options: Options,
@@ -99,9 +98,9 @@ impl Client {
         })
     }
 
-    /// Creates a client as [`Client::new`] does, which asks `source` for the TLS of each new connection.
-    /// It thus follows renewed certificates. `source` replaces [`Options::tls`], and may add a
-    /// [verifier](Client::with_verifier). It must return quickly, and must not use the client.
+    /// Creates a client as [`Client::new`] does, but calls `source` for the TLS configuration of each new connection, so that it picks up renewed certificates.
+    ///
+    /// `source` replaces [`Options::tls`], and may also return a [verifier](Client::with_verifier). It must return quickly, and must not use the client.
     ///
     /// # Errors
     /// As for [`Client::new`].
@@ -116,15 +115,14 @@ impl Client {
         Ok(Client::of(pool))
     }
 
-    /// Creates a client as [`Client::new`] does, and learns the members of the cluster.
+    /// Creates a client as [`Client::new`] does, and discovers the members of the cluster.
     ///
-    /// The client stays with the first cluster that answers, and skips endpoints that lead to another. Otherwise a
-    /// reused address could send writes to the wrong cluster. After a restore, it changes to the new cluster once all
-    /// endpoints lead there, and no known member answers for the old one. After a recovery from a lost majority, one
-    /// endpoint is enough, because the recovered cluster names the one that it replaces.
+    /// The client binds to the first cluster that responds, and skips endpoints that belong to another cluster. Otherwise a reused address could send writes to the wrong cluster.
+    ///
+    /// After a restore, the client switches to the new cluster once all endpoints belong to it, and no known member responds for the old cluster. After a recovery from a lost majority, one endpoint is enough, because the recovered cluster reports the id of the cluster that it replaces.
     ///
     /// # Errors
-    /// Also when no endpoint answered within [`Options::timeout`].
+    /// Those of [`Client::new`], and when no endpoint responded within [`Options::timeout`].
     pub async fn connect<I, S>(endpoints: I, options: Options) -> Result<Client, Error>
     where
         I: IntoIterator<Item = S>,
@@ -138,17 +136,16 @@ impl Client {
                 let _ = verification.await;
             }
         };
-        // Until a member is verified, its calls go to the others.
+        // Waits briefly for the cluster ids of the discovered members. A member gets no calls until its id is verified, so a timeout only sends its calls to other members.
         let _ = tokio::time::timeout(client.pool.options().connect_timeout, verified).await;
         Ok(client)
     }
 
     /// Returns a client that shares these connections, and makes its calls as a user. Does no I/O.
     ///
-    /// The first call logs in, which may take half of [`Options::timeout`]. When a member refuses the
-    /// token, the client logs in again and repeats the call once. Watches, renewals and locks go on.
-    /// Each login costs the member a password hash. So for a second after a refused login, calls
-    /// fail with [`Error::is_unauthenticated`], without another attempt.
+    /// The first call logs in, which may take half of [`Options::timeout`]. When a member rejects the token, the client logs in again and repeats the call once. Watches, lease renewals and locks continue across such a login.
+    ///
+    /// Each login costs the member a password hash. So for one second after a rejected login, calls fail with [`Error::is_unauthenticated`] without another login attempt.
     ///
     /// While access control is off, calls need no token and any password works.
     /// [`Client::servers`], [`Client::status`] and [`Client::health`] never need a user.
@@ -165,17 +162,15 @@ impl Client {
         Client { has_specific_errors: true, ..self.clone() }
     }
 
-    /// Returns a client that shares these connections, and gives each call a gRPC stream of its own. A proxy
-    /// that balances or inspects single calls needs that.
+    /// Returns a client that shares these connections, but sends each call on its own gRPC stream. Use it behind a proxy that balances or inspects individual calls.
     ///
-    /// By default, concurrent calls of up to 2 KiB for single keys share a pipeline, which takes a fraction of the CPU
-    /// time. A lone call or a retry is unary. So is every call to etcd, or through a proxy that does not carry the stream.
+    /// By default, concurrent calls of up to 2 KiB for single keys share one stream, a pipeline, which takes a fraction of the CPU time. A call is unary if no other call is in flight, if it is a retry, or if it goes to etcd or through a proxy that does not carry the stream.
     #[must_use]
     pub fn without_pipelining(&self) -> Client {
         Client { pipelines: false, ..self.clone() }
     }
 
-    /// Returns the error for something that is missing.
+    /// Returns the error for a missing lease, lock or member. Its form depends on [`Client::with_specific_errors`].
     pub(crate) fn not_found(&self, missing: Missing<'_>) -> Error {
         match self.has_specific_errors {
             true => Error::Other { code: "NOT_FOUND".to_owned(), message: missing.to_string() },
@@ -183,7 +178,7 @@ impl Client {
         }
     }
 
-    /// Returns the conversion of errors for a call that can miss only this.
+    /// Returns a function for `map_err` that attributes a "not found" error to `missing`, and leaves other errors unchanged.
     pub(crate) fn naming(&self, missing: Missing<'_>) -> impl Fn(Error) -> Error {
         move |error| if error.is_not_found() { self.not_found(missing) } else { error }
     }
@@ -191,7 +186,7 @@ impl Client {
     /// Logs in now instead of at the first call, unless the client has done so or has no credentials.
     ///
     /// # Errors
-    /// When the name or the password is wrong ([`Error::is_unauthenticated`]), or no member answered
+    /// When the name or the password is wrong ([`Error::is_unauthenticated`]), or no member responded
     /// in time.
     pub async fn log_in(&self) -> Result<(), Error> {
         if self.login.is_none() {
@@ -200,8 +195,7 @@ impl Client {
         self.call(Intent::Read, |_| async { Ok(()) }).await
     }
 
-    /// Returns a client without credentials, for public calls. Their address may lead to another
-    /// cluster, which must get no password.
+    /// Returns a client without credentials, for the calls that need no user. Such a call may reach a server of another cluster, which must not receive the password.
     fn anonymous(&self) -> Client {
         Client { login: None, ..self.clone() }
     }
@@ -214,11 +208,10 @@ impl Client {
         self.read_key(key.into(), false).await
     }
 
-    /// Reads one key from the memory of any member, however old its data is. Needs no leader and no
-    /// quorum.
+    /// Reads one key from the local state of any member, which may be arbitrarily stale. Needs no leader and no quorum.
     ///
     /// # Errors
-    /// [`Error::NotFound`] when the key has no value there.
+    /// [`Error::NotFound`] when the key has no value on that member.
     pub async fn get_stale(&self, key: impl Into<String>) -> Result<Value, Error> {
         self.read_key(key.into(), true).await
     }
@@ -271,25 +264,27 @@ impl Client {
         Ok(List(self.call(Intent::Read, open).await?))
     }
 
-    /// Returns the members of the cluster, as the member that answers knows them. If that one has a new address and may
-    /// be a copy, the members that it has not reached have an empty `rpc_addr`.
+    /// Returns the members of the cluster, as the responding member sees them.
+    ///
+    /// A member that runs at a new address may be a copy of another member's data directory. In its response, the members that it has not reached yet have an empty `rpc_addr`.
     ///
     /// # Errors
-    /// When no member answered in time.
+    /// When no member responded in time.
     pub async fn servers(&self) -> Result<Vec<Server>, Error> {
         let (servers, non_voters) = self.servers_and_non_voters().await?;
         Ok([servers, non_voters].concat())
     }
 
-    /// Returns the same in two lists. The second has the members with the setting `non-voter`.
+    /// Returns the members as [`Client::servers`] does, but in two lists. The second list has the members with the setting `non-voter`, and the first has all others.
     ///
     /// # Errors
-    /// When no member answered in time.
+    /// When no member responded in time.
     pub async fn servers_and_non_voters(&self) -> Result<(Vec<Server>, Vec<Server>), Error> {
         let client = self.anonymous();
         let learn = |this| self.learn_members(this);
         let mut found = client.try_until_answered(Intent::Read, learn).await?;
-        // A server that no cluster has admitted knows no members, but another endpoint may.
+
+        // A server that has not joined a cluster yet returns an empty list, so ask the other endpoints until one returns members.
         let mut others = self.pool.addresses().into_iter();
         while let Some(addr) = found.servers.is_empty().then(|| others.next()).flatten() {
             let deadline = tokio::time::Instant::now() + self.pool.options().try_timeout;
@@ -301,10 +296,10 @@ impl Client {
         Ok((found.servers, found.non_voters))
     }
 
-    /// Returns what the leader knows of each member.
+    /// Returns the replication progress of each member, as the leader sees it.
     ///
     /// # Errors
-    /// When no leader answered in time.
+    /// When no leader responded in time.
     pub async fn progress(&self) -> Result<Vec<MemberProgress>, Error> {
         self.call(Intent::Read, |this| async move {
             let request = this.request(ProgressRequest {});
@@ -313,11 +308,10 @@ impl Client {
         .await
     }
 
-    /// Returns the clients and keys with the most load on all members, and the watches that are furthest
-    /// behind. Members count only while somebody asks, so call it about once a second.
+    /// Returns the clients and keys with the most load on all members, and the watches that are furthest behind. Members collect these statistics only while clients keep requesting them, so call it about once a second.
     ///
     /// # Errors
-    /// When no member answered in time, or the user lacks the role `root`. [`Error::Invalid`] when the
+    /// When no member responded in time, or the user lacks the role `root`. [`Error::Invalid`] when the
     /// server lacks this call.
     pub async fn top(&self) -> Result<TopResponse, Error> {
         self.call(Intent::Read, |this| async move {
@@ -331,7 +325,7 @@ impl Client {
     /// Returns a page of the folders and keys below a prefix, with their sizes.
     ///
     /// # Errors
-    /// When no member answered in time, or the user may not read these keys.
+    /// When no member responded in time, or the user may not read these keys.
     pub async fn browse(&self, request: BrowseRequest) -> Result<BrowseResponse, Error> {
         self.call(Intent::Read, |this| {
             let request = this.request(request.clone());
@@ -340,10 +334,10 @@ impl Client {
         .await
     }
 
-    /// Returns the status of the member at `endpoint`. A field that the member does not know is empty.
+    /// Returns the status of the member at `endpoint`. A field that the member does not report is empty.
     ///
     /// # Errors
-    /// When that member does not answer in time. The client asks no other member.
+    /// When that member does not respond in time. The client asks no other member.
     pub async fn status(&self, endpoint: &str) -> Result<StatusResponse, Error> {
         self.anonymous()
             .call_one(endpoint, Intent::Read, |this| async move {
@@ -358,7 +352,7 @@ impl Client {
     /// `startup`.
     ///
     /// # Errors
-    /// When that member does not answer in time or does not know the service.
+    /// When that member does not respond in time or does not know the service.
     pub async fn health(&self, endpoint: &str, service: &str) -> Result<bool, Error> {
         let message = &HealthCheckRequest { service: service.to_owned() };
         let reply = self
@@ -371,7 +365,7 @@ impl Client {
         Ok(reply.status() == ServingStatus::Serving)
     }
 
-    /// Removes the member at `endpoint` from its cluster for good. The request is sent once. With
+    /// Removes the member at `endpoint` from its cluster permanently. The request is sent once. With
     /// `force` the member leaves even if fewer voters remain than the cluster's `min-voters`.
     ///
     /// # Errors
@@ -386,11 +380,11 @@ impl Client {
         .await
     }
 
-    /// Removes the dead member `name` from the cluster for good. With `force` it is removed even if
+    /// Removes the dead member `name` from the cluster permanently. With `force` it is removed even if
     /// fewer voters remain than the cluster's `min-voters`.
     ///
     /// # Errors
-    /// [`Error::Unavailable`] when there is no leader; [`Error::Invalid`] when it refuses, as for a
+    /// [`Error::Unavailable`] when there is no leader; [`Error::Invalid`] when the leader rejects the removal, as for a
     /// member that is alive; [`Error::OutcomeUnknown`] when the member was not removed in time;
     /// [`Error::NotFound`] when no member has this name.
     pub async fn remove(&self, name: &str, force: bool) -> Result<(), Error> {
@@ -408,7 +402,7 @@ impl Client {
     /// Transfers leadership to the voter `to`, or to the most advanced one if `to` is empty.
     ///
     /// # Errors
-    /// [`Error::Unavailable`] when there is no leader; [`Error::Invalid`] when the leader refuses;
+    /// [`Error::Unavailable`] when there is no leader; [`Error::Invalid`] when the leader rejects the transfer;
     /// [`Error::OutcomeUnknown`] when the voter did not take over in time; [`Error::NotFound`]
     /// when no member has this name.
     pub async fn transfer_leadership(&self, to: &str) -> Result<(), Error> {
@@ -423,11 +417,10 @@ impl Client {
         .map_err(self.naming(Missing::Member(to)))
     }
 
-    /// Finishes an upgrade, which closes the way back to the previous release. Returns the format of the
-    /// store. Succeeds also if no upgrade is unfinished.
+    /// Finalizes an upgrade, after which the cluster cannot be downgraded to the previous release. Returns the format of the store. Also succeeds if no upgrade is pending.
     ///
     /// # Errors
-    /// [`Error::Invalid`] when a member runs an older release or does not answer;
+    /// [`Error::Invalid`] when a member runs an older release or does not respond;
     /// [`Error::OutcomeUnknown`] when the upgrade was not committed in time.
     pub async fn finish_upgrade(&self) -> Result<u32, Error> {
         self.require_leader().await?;
@@ -439,7 +432,7 @@ impl Client {
         self.try_until_answered(Intent::Write, finish).await
     }
 
-    /// Fails at once without a leader. A member forwards the request that follows, if it does not lead.
+    /// Fails immediately if the cluster has no leader. The request that follows need not go to the leader, because any member forwards it.
     async fn require_leader(&self) -> Result<(), Error> {
         if !self.servers().await?.iter().any(|server| server.is_leader) {
             let message = "the cluster has no leader now; try again".to_owned();
@@ -575,8 +568,7 @@ mod tests {
         let mut members = Fake::cluster(3).await;
         members.remove(0).kill().await;
         let client = client_of(&members).await;
-        // The followers still name the dead leader. It refuses the connection, so the write had no
-        // effect there, and the client may try any other member.
+        // The followers still report the dead leader. Its address refuses the connection, so the write had no effect, and the client may retry it on any other member.
         client.set("k", "v").await.expect("a follower forwards it");
         assert_eq!(calls(&members).iter().sum::<usize>(), 1);
     }
@@ -640,7 +632,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_write_on_a_refused_stream_is_sent_again() {
-        // A server that refuses the first stream and answers the second one with INVALID_ARGUMENT.
+        // A server that refuses the first stream and fails the second one with INVALID_ARGUMENT.
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let addr = listener.local_addr().expect("bound").to_string();
         tokio::spawn(async move {

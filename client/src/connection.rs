@@ -1,10 +1,8 @@
-//! One connection to a server, and the cluster that the server belongs to.
+//! One connection to a server, and the identity of the cluster that the server belongs to.
 //!
-//! The first call on a connection is `Admin.Status`. It tells the cluster id, and it completes the
-//! TLS handshake, so no write is in flight when a server refuses the client's certificate.
+//! The first call on a connection is `Admin.Status`, which returns the cluster id. That call also completes the TLS handshake, so no write is in flight if the server rejects the client's certificate.
 //!
-//! tonic reconnects a channel by itself, possibly to another server. An identified connection
-//! forbids that: it counts as closed, and the pool makes a new one.
+//! tonic reconnects a channel automatically, and may then reach another server at the same address. So once the cluster id is known, the connector refuses to dial again. The connection is marked as closed, and the pool creates a new one, which requests the id again.
 
 use std::error::Error as StdError;
 use std::fmt;
@@ -23,15 +21,14 @@ use crate::pipeline::Pipelines;
 use crate::proto::v1::StatusRequest;
 use crate::proto::v1::admin_client::AdminClient;
 
-/// The most bytes that wait unsent in the kernel. Keepalive PINGs and small requests wait behind them, and by
-/// default they can be the transfer of many seconds on a slow link.
+/// The limit on unsent bytes in the kernel's socket buffer (`TCP_NOTSENT_LOWAT`). Keepalive PINGs and small requests queue behind these bytes. Without the limit, they could wait for many seconds on a slow link.
 #[cfg(target_os = "linux")]
 const MAX_UNSENT_BYTES: u32 = 64 << 10;
 
 /// Checks the certificates of servers.
 pub(crate) type Verifier = Arc<dyn rustls::client::danger::ServerCertVerifier>;
 
-/// Returns the TLS of each new connection, in place of [`Options::tls`].
+/// A callback that returns the TLS configuration for each new connection. It replaces [`Options::tls`].
 pub(crate) struct TlsSource(
     pub(crate) Box<dyn Fn() -> (ClientTlsConfig, Option<Verifier>) + Send + Sync>,
 );
@@ -42,7 +39,7 @@ impl fmt::Debug for TlsSource {
     }
 }
 
-/// A connection, which opens at its first use. Clones share it.
+/// A gRPC connection to one member, which is dialed at its first use. Clones share it.
 #[derive(Clone, Debug)]
 pub(crate) struct Connection {
     pub(crate) channel: Channel,
@@ -52,17 +49,17 @@ pub(crate) struct Connection {
 
 #[derive(Debug, Default)]
 struct State {
-    /// Empty for a server or proxy that does not serve `Admin.Status`.
+    /// Set after the first successful call. The id is empty if the server or a proxy does not serve `Admin.Status`.
     cluster: OnceCell<Lineage>,
     is_closed: AtomicBool,
 }
 
-/// The id of a cluster, and those of the clusters from which it was recovered.
+/// The id of a cluster, and the ids of the earlier clusters from which it was recovered.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Lineage {
     pub(crate) id: String,
     pub(crate) former_ids: Vec<String>,
-    /// The id of the server that has reported them. Empty if a proxy hides it.
+    /// The id of the server that reported this identity. Empty if a proxy hides it.
     pub(crate) node_id: String,
 }
 
@@ -75,28 +72,33 @@ impl Connection {
         let endpoint = endpoint(addr, options, source).map_err(|error| Error::Invalid {
             message: format!("endpoint {addr:?}: {}", innermost(&error)),
         })?;
+
         let mut tcp = HttpConnector::new();
         tcp.enforce_http(false);
         tcp.set_nodelay(true);
         tcp.set_connect_timeout(Some(options.connect_timeout));
+
         let state = Arc::new(State::default());
         let shared = Arc::clone(&state);
         let dial = tower::service_fn(move |uri| {
             let tcp = tcp.clone();
             let state = Arc::clone(&shared);
             async move {
+                // A reconnect could reach another server, for which the stored cluster id would be wrong.
                 if state.cluster.initialized() {
                     state.is_closed.store(true, Ordering::Release);
                     return Err(BoxError::from("the connection was closed"));
                 }
+
                 let socket = tcp.oneshot(uri).await?;
-                // A sandbox may lack the option, and the connection works without it.
+                // The error is ignored: a sandbox may not support this socket option, and the connection works without it.
                 #[cfg(target_os = "linux")]
                 let _ =
                     socket2::SockRef::from(socket.inner()).set_tcp_notsent_lowat(MAX_UNSENT_BYTES);
                 Ok(socket)
             }
         });
+
         let channel = endpoint.connect_with_connector_lazy(dial);
         Ok(Connection {
             pipelines: Pipelines::new(addr.to_owned(), channel.clone()),
@@ -105,12 +107,12 @@ impl Connection {
         })
     }
 
-    /// Asks the server for its cluster id, unless that is known. The id stays unknown if the server
-    /// has not joined a cluster or is too busy.
+    /// Requests the server's cluster id, unless it is already known. The id stays unknown if the server has not joined a cluster or is too busy.
     ///
     /// # Errors
     /// When the connection fails.
     pub(crate) async fn identify(&self) -> Result<(), tonic::Status> {
+        // `Err(Some(_))` is a transport failure. `Err(None)` leaves the id unknown, but the connection usable.
         let ask = || async {
             match AdminClient::new(self.channel.clone()).status(StatusRequest {}).await {
                 Ok(status) if status.get_ref().cluster_id.is_empty() => Err(None),
@@ -131,11 +133,12 @@ impl Connection {
                 Err(_) => Err(None),
             }
         };
+
         let Err(Some(status)) = self.state.cluster.get_or_try_init(ask).await else {
             return Ok(());
         };
 
-        // The channel would dial again with the same certificates.
+        // tonic would redial with the same certificates. Marking the connection as closed makes the pool create a new one, with the current certificates.
         self.state.is_closed.store(true, Ordering::Release);
         Err(status)
     }
@@ -145,7 +148,7 @@ impl Connection {
         self.lineage().map(|cluster| cluster.id.as_str())
     }
 
-    /// Returns the same with the ids of its predecessors.
+    /// Returns the cluster id together with the former ids and the server's id, if they are known.
     pub(crate) fn lineage(&self) -> Option<&Lineage> {
         self.state.cluster.get()
     }
@@ -174,7 +177,8 @@ fn endpoint(
             let endpoint = Endpoint::from_shared(format!("https://{addr}"))?;
             let (tls, verifier) = source.map_or_else(|| (tls.clone(), None), |source| source.0());
             let tls = tls.timeout(options.connect_timeout);
-            // Unless the caller gave a name, tonic uses the host, and fails on the brackets of IPv6.
+
+            // Unless the caller has set a server name, tonic takes the URI's host, and fails on the brackets of an IPv6 address. The fallback below passes the host without brackets.
             let host = endpoint.uri().host().unwrap_or_default().replace(['[', ']'], "");
             let secure = |tls| match &verifier {
                 Some(verifier) => {
@@ -186,8 +190,9 @@ fn endpoint(
         }
         None => Endpoint::from_shared(format!("http://{addr}"))?,
     };
+
     Ok(endpoint
-        // A member does not let the watches of this client resume below its compaction (`watch/lineage.rs`).
+        // Members recognize this user agent, and do not resume this client's watches below the compacted revision, where it could not detect a rollback (`watch/lineage.rs`).
         .user_agent(concat!("mokv/", env!("CARGO_PKG_VERSION")))?
         .http2_keep_alive_interval(options.keepalive_interval)
         .keep_alive_timeout(options.keepalive_timeout)

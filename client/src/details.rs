@@ -5,7 +5,7 @@ use prost::{Message, Name};
 
 use crate::proto::rpc::{ErrorInfo, RetryInfo, Status};
 
-/// The details that decide whether a client may retry.
+/// The error details of a gRPC status. They determine whether the client may retry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Details {
     /// `ErrorInfo.metadata["outcome"]`: `not_done` or `unknown`.
@@ -14,7 +14,7 @@ pub(crate) struct Details {
     pub(crate) reason: String,
     /// `ErrorInfo.metadata["detail"]`: the user, the key or the prefix that the reason is about.
     pub(crate) detail: Option<String>,
-    /// Whether there is a `RetryInfo`, with which the server asks for a retry.
+    /// True if the details contain a `RetryInfo`, by which the server asks for a retry.
     pub(crate) retry: bool,
 }
 

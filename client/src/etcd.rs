@@ -22,7 +22,7 @@ impl Client {
         self.send(Intent::Read, &request).await
     }
 
-    /// Writes one key. Unlike [`Client::set`], it takes any bytes as the key, and etcd's options.
+    /// Writes one key. Unlike [`Client::set`], it accepts any bytes as the key, and etcd's put options.
     /// [`PutRequest::new`] builds the request.
     ///
     /// # Errors
@@ -32,8 +32,7 @@ impl Client {
         response.map_err(self.naming(Missing::Lease(request.lease)))
     }
 
-    /// Executes a transaction: if all comparisons are true, one list of operations, or else the
-    /// other. [`TxnRequest::new`] builds the request.
+    /// Executes a transaction: its `then` operations if all comparisons are true, or else its `otherwise` operations. [`TxnRequest::new`] builds the request.
     ///
     /// # Errors
     /// [`Error::OutcomeUnknown`] when it may have been executed. Any other error means it was not.
@@ -55,8 +54,7 @@ impl Client {
         Ok(response)
     }
 
-    /// Writes one key if `revision` is that of its last write, or 0 and the key has no value.
-    /// Returns the revision of the new write, or `None` if the key has another one.
+    /// Writes one key if its last write has `revision`. With `revision` 0, writes it only if it does not exist. Returns the revision of the new write, or `None` if the condition was false.
     ///
     /// # Errors
     /// [`Error::OutcomeUnknown`] when the write may have happened. Any other error means it did
@@ -109,8 +107,7 @@ impl Client {
             .map_err(self.naming(Missing::Lease(lease)))
     }
 
-    /// Removes one key if `revision` is that of its last write, or 0 and the key has no value.
-    /// Returns the revision of the delete, or `None` if the key has another one.
+    /// Removes one key if its last write has `revision`. With `revision` 0, the condition is that the key does not exist. Returns the revision of the delete, or `None` if the condition was false.
     ///
     /// # Errors
     /// [`Error::OutcomeUnknown`] when the write may have happened. Any other error means it did
@@ -142,7 +139,7 @@ impl Client {
         Ok(self.txn(TxnRequest::new().then(DeleteRangeRequest::new(Keys::all()))).await?.deleted())
     }
 
-    /// Drops the history before `revision`. Reads and watches can no longer start there.
+    /// Discards the history before `revision`. Reads and watches can no longer use those earlier revisions.
     ///
     /// # Errors
     /// [`Error::Invalid`] when the revision [was compacted](Error::is_compacted) or does not exist yet;

@@ -1,4 +1,4 @@
-//! Derives from a failed try whether the data may have changed, and the error for the caller.
+//! Classifies a failed attempt of a call: whether it may have changed the data, whether it can be retried, and which error the caller gets.
 //!
 //! ```text
 //!   evidence                                       outcome    retriable
@@ -10,9 +10,9 @@
 //!   ErrorInfo.metadata["outcome"]                  as stated  by code and RetryInfo
 //!   etcd's text for a learner                      not done   yes
 //!   etcd's texts for an invalid identity           not done   after a login
-//!   NOT_FOUND, INVALID_ARGUMENT, ... (a refusal)   not done   no, unless RetryInfo
+//!   NOT_FOUND, INVALID_ARGUMENT, ... (rejected)    not done   no, unless RetryInfo
 //!   UNAVAILABLE without details                    unknown    yes
-//!   connection lost, no answer in time             unknown    yes
+//!   connection lost, no response in time           unknown    yes
 //!   anything else                                  unknown    no
 //! ```
 //!
@@ -29,19 +29,17 @@ use crate::reason::Reason;
 
 /// The reason why a call failed, and whether the data may have changed.
 ///
-/// A release may add variants to this type and to [`WatchError`](crate::WatchError), and fields to the reports, such as
-/// [`Status`](crate::Status) and [`Server`](crate::Server). So these types are `#[non_exhaustive]`.
+/// A later release may add variants to this type and to [`WatchError`](crate::WatchError), and fields to response types such as [`Status`](crate::Status) and [`Server`](crate::Server). So these types are `#[non_exhaustive]`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The key has no value or, for a call that names a member, a lease or a lock, there is no such one.
-    /// [`Client::with_specific_errors`](crate::Client::with_specific_errors) gives those their own messages.
+    /// The key has no value, or the member, lease or lock that the call names does not exist. With [`Client::with_specific_errors`](crate::Client::with_specific_errors), only a missing key gives this variant.
     #[error("the key has no value")]
     NotFound,
     /// The request is invalid. Nothing was changed, and a retry does not help.
     #[error("{message}")]
     Invalid {
-        /// The error in the request.
+        /// What is wrong with the request.
         message: String,
     },
     /// No member could serve the call in time. Nothing was changed.
@@ -49,22 +47,22 @@ pub enum Error {
     Unavailable {
         /// The error of the last member that was tried.
         message: String,
-        /// True if that member failed in the TLS handshake, which may need another certificate.
+        /// True if the TLS handshake with that member failed. The remedy may be another certificate.
         is_tls_failure: bool,
     },
-    /// The write may or may not have happened, now or a little later.
+    /// The write may or may not have been applied, and may still be applied shortly after this error.
     #[error("outcome unknown, it may have happened: {message}")]
     OutcomeUnknown {
         /// The reason why there is no response.
         message: String,
     },
-    /// There was no answer in time; nothing was changed.
+    /// There was no response in time; nothing was changed.
     #[error("no answer in time, nothing was changed: {message}")]
     DeadlineExceeded {
         /// The error of the last member that was tried.
         message: String,
     },
-    /// The server failed or refused the caller, and a retry does not help. See
+    /// The server failed or rejected the caller, and a retry does not help. See
     /// [`Error::is_unauthenticated`] and [`Error::is_permission_denied`].
     #[error("{code}: {message}")]
     Other {
@@ -73,22 +71,22 @@ pub enum Error {
         /// The server's message.
         message: String,
     },
-    /// A [`Mirror`](crate::Mirror) or a [`Cache`](crate::Cache) keeps its state, because the cluster has gone back
-    /// to an earlier revision, and lacks over half of the known keys without a lease. It follows again once half
-    /// of them are back. A new one takes the keys as they are.
+    /// The cluster was rolled back to an earlier revision, and lacks over half of the known keys that have no lease.
+    ///
+    /// The [`Mirror`](crate::Mirror) or [`Cache`](crate::Cache) keeps its old state, and follows the cluster again once half of those keys are back. A newly created mirror or cache accepts the cluster's keys as they are.
     #[error(
         "DATA_LOSS: the cluster has gone back: it is at revision {revision}, and lacks {missing_keys} of the \
          {known_keys} keys that it had at revision {known_revision}"
     )]
     #[non_exhaustive]
     GoneBack {
-        /// The present revision of the cluster.
+        /// The current revision of the cluster.
         revision: u64,
-        /// The number of known keys without a lease that it lacks.
+        /// The number of known keys without a lease that the cluster lacks.
         missing_keys: usize,
         /// The number of all known keys without a lease.
         known_keys: usize,
-        /// The revision of the known keys.
+        /// The revision at which the mirror or cache had the known keys.
         known_revision: u64,
     },
 }
@@ -101,27 +99,25 @@ impl Error {
         matches!(self, Error::Other { code, .. } if code == "UNAUTHENTICATED")
     }
 
-    /// Returns whether the caller lacks the right to make the call. Nothing was changed.
+    /// Returns whether the caller lacks the permission to make the call. Nothing was changed.
     #[must_use]
     pub fn is_permission_denied(&self) -> bool {
         matches!(self, Error::Other { code, .. } if code == "PERMISSION_DENIED")
     }
 
-    /// Returns whether the [permission was denied](Error::is_permission_denied) because the client's
-    /// certificate is not an administrator's. No role grants that.
+    /// Returns whether the [permission was denied](Error::is_permission_denied) because the call needs an administrator's client certificate. No role can grant that permission.
     #[must_use]
     pub fn is_not_admin(&self) -> bool {
         matches!(self, Error::Other { message, .. } if Reason::from_message(message) == Some(Reason::NotAdmin))
     }
 
-    /// Returns whether the server lacks the call, as etcd lacks those of mökv.
+    /// Returns whether the server does not implement the call. For example, etcd implements none of mökv's own calls.
     #[must_use]
     pub fn is_unimplemented(&self) -> bool {
         matches!(self, Error::Other { code, .. } if code == "UNIMPLEMENTED")
     }
 
-    /// Returns whether a put would have taken a prefix beyond its quota. The message names the prefix. Nothing was
-    /// changed, and a retry helps only after keys with that prefix are deleted.
+    /// Returns whether a put would have exceeded the quota of a prefix. The message names the prefix. Nothing was changed, and a retry helps only after keys with that prefix are deleted.
     #[must_use]
     pub fn is_prefix_quota_exceeded(&self) -> bool {
         matches!(self, Error::Other { message, .. } if Reason::from_message(message) == Some(Reason::PrefixQuota))
@@ -145,15 +141,15 @@ impl Error {
         matches!(self, Error::GoneBack { .. })
     }
 
-    /// Returns whether a member or a reservation already has a peer URL of the call.
+    /// Returns whether a peer URL in the request already belongs to a member or to a reserved member id.
     #[must_use]
     pub fn is_url_taken(&self) -> bool {
         matches!(self, Error::Invalid { message } if Reason::from_message(message) == Some(Reason::UrlExists))
     }
 
-    /// Returns whether two errors need the same remedy. Each retry may name another member or another
-    /// symptom of one outage, so a program that logs each cause once cannot compare the messages.
-    /// An outage, a failed TLS handshake, a wrong password and a missing permission are four kinds.
+    /// Returns whether two errors need the same remedy. For example, an outage, a failed TLS handshake, a wrong password and a missing permission are four different kinds.
+    ///
+    /// Use it to log each cause only once. Comparing the messages does not work, because each retry may name another member or another symptom of the same outage.
     #[must_use]
     pub fn is_same_kind(&self, other: &Error) -> bool {
         let is_of_tls =
@@ -165,13 +161,13 @@ impl Error {
         }
     }
 
-    /// Returns whether a read may succeed later.
+    /// Returns whether the error is an outage or a timeout, so that a later retry of a read may succeed.
     pub(crate) fn is_transient(&self) -> bool {
         matches!(self, Error::Unavailable { .. } | Error::DeadlineExceeded { .. })
     }
 }
 
-/// The things other than a key that a call can miss.
+/// A lease, lock or member that a call has named, but that does not exist.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 pub(crate) enum Missing<'a> {
     #[error("there is no lease {0:016x}; it may have expired")]
@@ -184,25 +180,25 @@ pub(crate) enum Missing<'a> {
     Member(&'a str),
 }
 
-/// The effect of a call on the data. It decides where the call goes and whether it is retried.
+/// Whether a call reads or writes. That determines which member gets the call, and when it is retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Intent {
     Read,
     Write,
-    /// A write that does no harm if it is applied twice. It is retried like a read.
+    /// A write that is harmless if it is applied twice. It is retried like a read.
     Repeatable,
 }
 
-/// The effect of a failed try on the data.
+/// Whether a failed attempt may have changed the data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Outcome {
-    /// The try certainly had no effect.
+    /// The attempt certainly had no effect.
     NotDone,
-    /// The try may have had an effect.
+    /// The attempt may have had an effect.
     Unknown,
 }
 
-/// The fate of a call whose pipeline has ended before its result. The status of the stream never counts.
+/// The outcome of a call whose pipeline stream ended before the call's result arrived. The gRPC status of the stream is not used, because it says nothing about an individual call.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Interrupted {
     #[error("the pipeline ended before the call began")]
@@ -219,7 +215,7 @@ impl From<Interrupted> for tonic::Status {
     }
 }
 
-/// One failed try.
+/// One failed attempt of a call, with all that the retry decision and the final error need.
 #[derive(Clone, Debug)]
 pub(crate) struct Failure {
     code: Code,
@@ -229,20 +225,19 @@ pub(crate) struct Failure {
     transient: bool,
     /// The TLS handshake failed.
     is_tls_failure: bool,
-    /// The outcome of an earlier try of the call is unknown.
+    /// True if an earlier attempt of the same call had an unknown outcome.
     follows_unknown: bool,
-    /// The last error with which a member answered an earlier try.
+    /// The last error message that a reachable member returned for an earlier attempt.
     earlier_answer: Option<String>,
-    /// The member could not be reached, the connection to it broke, or it is a learner of etcd. Other calls
-    /// would fail there too.
+    /// True if the member was unreachable, its connection broke, or it is an etcd learner. Other calls would fail on that member too, so the pool avoids it for a while.
     pub(crate) connection_lost: bool,
 }
 
 impl Failure {
-    /// Derives the failure from the status of a call to `addr`.
+    /// Classifies the status of a failed call to `addr`, by the table in the module documentation.
     pub(crate) fn judge(addr: &str, status: &tonic::Status) -> Failure {
         let refused = never_sent(status);
-        // Only a status that was created on the client has a source, the error of the transport.
+        // A status has a source only if the client's transport created it. A status from the server has none.
         let local = status.source().is_some();
         let details = Details::decode(status.details());
         let reason = Reason::find(&details.reason, status.message());
@@ -257,6 +252,7 @@ impl Failure {
             None if is_learner || !local && is_refusal(code) => Outcome::NotDone,
             None => Outcome::Unknown,
         };
+
         let transient = refused || local || details.retry || is_transient(code);
         let message = if has_reason(status, h2::Reason::FRAME_SIZE_ERROR) {
             format!("{addr} does not answer in HTTP/2; if it requires TLS, give its CA (--cacert)")
@@ -270,6 +266,7 @@ impl Failure {
         } else {
             format!("{addr}: {}", status.message())
         };
+
         Failure {
             code,
             reason,
@@ -283,7 +280,7 @@ impl Failure {
         }
     }
 
-    /// Returns the failure of a connection on which the request was not sent yet.
+    /// Returns the failure of a connection attempt, before the request was sent. Adds advice if TLS may be the cause.
     pub(crate) fn cannot_connect(addr: &str, status: &tonic::Status, has_tls: bool) -> Failure {
         let mut failure = Failure::judge(addr, status).not_done();
         if let Some(advice) = handshake::advice(chain(status)) {
@@ -292,7 +289,7 @@ impl Failure {
             failure.message = format!("{addr}: TLS handshake failed: {advice} ({cause})");
             failure.is_tls_failure = true;
         } else if !never_sent(status) && !has_reason(status, h2::Reason::FRAME_SIZE_ERROR) {
-            // The connection may close before the server's alert is read.
+            // The cause may still be TLS: the connection can close before the client reads the server's alert.
             failure.message += match has_tls {
                 true => "; the server may need another client certificate, see its log",
                 false => "; if the server requires TLS, give its CA (--cacert)",
@@ -301,29 +298,29 @@ impl Failure {
         failure
     }
 
-    /// Returns the failure of an address at which no member of this cluster answers.
+    /// Returns the failure for an address whose server is not a member of this client's cluster.
     pub(crate) fn foreign(addr: &str) -> Failure {
         let message = format!("the server at {addr} is not a member of this cluster");
         Failure { code: Code::Unavailable, message, ..Failure::timed_out(addr).not_done() }
     }
 
-    /// Returns the failure of a try whose address is not valid.
+    /// Returns the failure of an attempt whose address is not valid.
     pub(crate) fn invalid(error: &Error) -> Failure {
         let refusal = Failure::judge("", &tonic::Status::invalid_argument(""));
         Failure { message: error.to_string(), ..refusal }
     }
 
-    /// Returns whether the server refused the try with this code, before it had any effect.
+    /// Returns whether the server rejected the attempt with `code`, before it had any effect.
     pub(crate) fn is_refusal(&self, code: Code) -> bool {
         self.code == code && self.outcome == Outcome::NotDone
     }
 
-    /// Returns whether users or roles have changed since the login of the try.
+    /// Returns whether the token was rejected because users or roles have changed since it was issued.
     pub(crate) fn is_outdated_token(&self) -> bool {
         self.reason == Some(Reason::OldAuthRevision)
     }
 
-    /// Notes the failure of the call's previous try.
+    /// Carries over two facts from the call's previous attempt: an unknown outcome, and the last error from a reachable member.
     pub(crate) fn after(self, previous: Option<Failure>) -> Failure {
         let Some(previous) = previous else { return self };
         let follows_unknown = previous.follows_unknown || previous.outcome == Outcome::Unknown;
@@ -332,12 +329,12 @@ impl Failure {
         Failure { follows_unknown, earlier_answer, ..self }
     }
 
-    /// Notes that the try ended before its request was sent.
+    /// Marks the attempt as certainly without effect, because its request was never sent.
     pub(crate) fn not_done(self) -> Failure {
         Failure { outcome: Outcome::NotDone, ..self }
     }
 
-    /// Returns the failure of a try that got no response from `addr` in time.
+    /// Returns the failure of an attempt that got no response from `addr` in time.
     pub(crate) fn timed_out(addr: &str) -> Failure {
         Failure {
             code: Code::DeadlineExceeded,
@@ -352,7 +349,7 @@ impl Failure {
         }
     }
 
-    /// Returns whether the client or the server has ended the try for its time.
+    /// Returns whether the attempt timed out, on the client or on the server.
     pub(crate) fn is_timeout(&self) -> bool {
         self.code == Code::DeadlineExceeded
     }
@@ -362,7 +359,7 @@ impl Failure {
         Failure { message, ..self }
     }
 
-    /// Returns whether a call with this intent may be sent again.
+    /// Returns whether a call of this kind may be sent again after this failure.
     pub(crate) fn allows_retry(&self, intent: Intent) -> bool {
         match intent {
             Intent::Read | Intent::Repeatable => self.transient,
@@ -370,14 +367,15 @@ impl Failure {
         }
     }
 
-    /// Returns the error for the caller after the last try.
+    /// Returns the error for the caller after the last attempt.
     pub(crate) fn into_error(self, intent: Intent) -> Error {
-        // A member that is down cannot name the cause of an outage.
+        // "Connection refused" does not explain an outage, so append the last error from a reachable member, such as "no leader".
         let message = match self.earlier_answer.filter(|_| self.connection_lost) {
             Some(answer) => format!("{}; {answer}", self.message),
             None => self.message,
         };
-        // An earlier try of a repeatable write may have had an effect.
+
+        // An idempotent write is retried after an unknown outcome, so an earlier attempt may have taken effect even if the last one did not.
         let was_repeated = intent == Intent::Repeatable && self.follows_unknown && self.transient;
         if intent != Intent::Read && self.outcome == Outcome::Unknown || was_repeated {
             return Error::OutcomeUnknown { message };
@@ -386,7 +384,7 @@ impl Failure {
         let is_tls_failure = self.is_tls_failure;
         match self.code {
             Code::NotFound => Error::NotFound,
-            // An unfinished upgrade, in the code that etcd has for it.
+            // A server sends this code with a `RetryInfo` while an upgrade is pending. It uses the same code as etcd.
             Code::FailedPrecondition if self.transient => {
                 Error::Unavailable { message, is_tls_failure }
             }
@@ -403,11 +401,11 @@ impl Failure {
 /// Returns whether the transport guarantees that the server did not process the request.
 pub(crate) fn never_sent(status: &tonic::Status) -> bool {
     let is_unsent = |cause: &(dyn StdError + 'static)| {
-        // h2 reports a graceful GOAWAY only to the streams after the server's last one.
+        // h2 reports a graceful GOAWAY only to the streams above the server's last stream id, which the server has not processed.
         let is_after_last = |it: &h2::Error| {
             it.is_go_away() && it.is_remote() && it.reason() == Some(h2::Reason::NO_ERROR)
         };
-        // hyper cancels only requests that are still in its queue.
+        // hyper reports a cancellation only for a request that has not left its queue.
         cause.downcast_ref().is_some_and(hyper::Error::is_canceled)
             || cause.downcast_ref().is_some_and(is_after_last)
             || cause.is::<ConnectError>()
@@ -432,6 +430,7 @@ fn chain<'a>(
     std::iter::successors(Some(error), |&cause| cause.source())
 }
 
+/// Returns the text of the transport error behind `status`, or the status message if there is none.
 pub(crate) fn root_cause(status: &tonic::Status) -> String {
     status.source().map_or_else(|| status.message().to_owned(), innermost)
 }
@@ -441,7 +440,7 @@ pub(crate) fn innermost(error: &(dyn StdError + 'static)) -> String {
     chain(error).last().map_or_default(ToString::to_string)
 }
 
-/// Returns whether a server uses this code to refuse a request before it has any effect.
+/// Returns whether servers use this code only for requests that they reject before any effect.
 fn is_refusal(code: Code) -> bool {
     matches!(
         code,
@@ -481,7 +480,7 @@ mod tests {
 
     #[test]
     fn only_a_write_that_certainly_did_nothing_may_be_sent_again() {
-        // the server's status -> whether a read may be retried, whether a write may
+        // Columns: the server's status, whether a read may be retried, whether a write may be retried.
         let table = [
             (Code::Unavailable, Some("not_done"), true, true),
             (Code::Unavailable, Some("unknown"), true, false),
@@ -503,7 +502,7 @@ mod tests {
 
     #[test]
     fn a_write_is_called_unknown_unless_it_certainly_did_nothing() {
-        // the server's status -> the error of a read, of a write
+        // Columns: the server's status, the error of a read, the error of a write.
         let table = [
             (Code::Unavailable, Some("not_done"), "unavailable", "unavailable"),
             (Code::Unavailable, None, "unavailable", "outcome unknown"),

@@ -26,23 +26,23 @@ use crate::proto::api::{
 };
 use crate::proto::rpc;
 
-/// The reaction of a member to a call.
+/// How a fake member responds to one call.
 #[derive(Clone, Debug)]
 pub(crate) enum Answer {
     /// Serves the call.
     Serve,
     /// Fails the call. The text is the `outcome` in the details, if any.
     Fail(Code, Option<&'static str>),
-    /// Never answers.
+    /// Never responds.
     Hang,
 }
 
 /// The responses that a test sets for a member, and the calls that the member received.
 #[derive(Debug, Default)]
 pub(crate) struct Script {
-    /// The reactions to the next gets, sets, deletes and lists. Later calls are served.
+    /// The replies to the next gets, sets, deletes and lists. Once the queue is empty, calls are served normally.
     pub(crate) answers: VecDeque<Answer>,
-    /// The answer to `GetServers`.
+    /// The response to `GetServers`.
     pub(crate) servers: Vec<Server>,
     /// The names of the received calls, without `GetServers`.
     pub(crate) seen: Vec<&'static str>,
@@ -50,7 +50,7 @@ pub(crate) struct Script {
     pub(crate) map: BTreeMap<String, Bytes>,
 }
 
-/// One running member.
+/// A running fake member.
 pub(crate) struct Fake {
     /// The address on which it listens.
     pub(crate) addr: String,
@@ -74,7 +74,7 @@ impl Fake {
         Fake { addr, script, task }
     }
 
-    /// Starts `count` members that know each other. The first one is the leader.
+    /// Starts `count` members that list each other in `GetServers`. The first one is the leader.
     pub(crate) async fn cluster(count: usize) -> Vec<Fake> {
         let mut members = Vec::new();
         for _ in 0..count {
@@ -107,7 +107,7 @@ impl Fake {
         change(&mut self.script.lock().expect("no test panics while it holds the script"));
     }
 
-    /// Sets the reactions to the next calls.
+    /// Sets the replies to the next calls.
     pub(crate) fn answer(&self, answers: impl IntoIterator<Item = Answer>) {
         self.edit(|script| script.answers = answers.into_iter().collect());
     }
@@ -125,7 +125,7 @@ impl Fake {
     }
 }
 
-/// Starts a server of any services, and returns its address.
+/// Starts a gRPC server that passes every request to `handle`, and returns its address.
 pub(crate) async fn serve<F>(
     handle: impl Fn(http::Request<Body>) -> F + Clone + Send + Sync + 'static,
 ) -> String
@@ -140,7 +140,7 @@ where
     addr
 }
 
-/// Answers a unary call.
+/// Decodes a unary call, and responds with the message that the closure returns.
 pub(crate) async fn unary<Q: Message + Default + 'static, R: Message + 'static>(
     call: http::Request<Body>,
     answer: impl Fn(Q) -> R,
@@ -149,12 +149,12 @@ pub(crate) async fn unary<Q: Message + Default + 'static, R: Message + 'static>(
     Grpc::new(ProstCodec::<R, Q>::default()).unary(service_fn(answer), call).await
 }
 
-/// Answers a call of an unknown method.
+/// Returns the response to a call of an unknown method.
 pub(crate) fn unimplemented() -> http::Response<Body> {
     Status::unimplemented("").into_http()
 }
 
-/// Advances the clock. One that stayed paused would also jump whenever a test waits for a socket.
+/// Advances tokio's clock by `time`. The clock is paused only for this step, because a paused clock also jumps forward whenever a test waits for a socket.
 pub(crate) async fn skip(time: std::time::Duration) {
     tokio::time::pause();
     tokio::time::advance(time).await;

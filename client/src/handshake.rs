@@ -1,4 +1,4 @@
-//! Names the cause and the remedy of a failed TLS handshake.
+//! Translates a failed TLS handshake into advice for the user: the cause, and how to fix it.
 
 use std::error::Error as StdError;
 use std::io;
@@ -9,7 +9,7 @@ use tonic::ConnectError;
 const NO_TLS: &str =
     "the server does not answer in TLS; if it serves plaintext, omit the CA (--cacert)";
 
-/// The alerts with which a server refuses the client's certificate.
+/// The TLS alerts with which a server rejects the client's certificate, and the advice for each.
 const ALERTS: &[(&[Alert], &str)] = &[
     (
         &[Alert::CertificateRequired],
@@ -27,7 +27,7 @@ const ALERTS: &[(&[Alert], &str)] = &[
     ),
 ];
 
-/// Returns the advice for a failed connection with these causes, the outermost first.
+/// Returns the advice for a failed connection, or `None` if TLS is not the cause. `causes` is the error chain, outermost first.
 pub(crate) fn advice<'a>(
     mut causes: impl Iterator<Item = &'a (dyn StdError + 'static)>,
 ) -> Option<&'static str> {
@@ -45,7 +45,7 @@ pub(crate) fn advice<'a>(
     })
 }
 
-/// Returns a verifier's own reason for refusing a certificate, of which rustls prints the `Debug` form.
+/// Returns the message with which a custom verifier rejected a certificate. rustls would print only its `Debug` form.
 pub(crate) fn reason_of_verifier(error: &(dyn StdError + 'static)) -> Option<String> {
     match error.downcast_ref::<io::Error>()?.get_ref()?.downcast_ref()? {
         Error::InvalidCertificate(CertificateError::Other(reason)) => Some(reason.to_string()),
@@ -71,7 +71,9 @@ fn for_certificate(flaw: &CertificateError) -> Option<&'static str> {
     })
 }
 
-/// In TLS 1.3 the alert arrives through h2, which keeps only its text. So rustls prints each candidate.
+/// Returns the advice for the TLS alert whose error message is `text`.
+///
+/// In TLS 1.3, the alert arrives through h2, which keeps only the text of the error. So each known alert is formatted by rustls and compared with that text.
 fn for_alert(text: &str) -> Option<&'static str> {
     let is_it = |alert: &Alert| Error::AlertReceived(*alert).to_string() == text;
     ALERTS.iter().find(|(alerts, _)| alerts.iter().any(is_it)).map(|(_, advice)| *advice)

@@ -24,7 +24,7 @@ pub struct Lease {
     pub id: i64,
     /// The time to live that the cluster granted.
     pub ttl: Duration,
-    /// The earliest expiry: `ttl` after the request was sent.
+    /// The earliest time at which the lease can expire: `ttl` after the request was sent.
     pub valid_until: Instant,
 }
 
@@ -35,28 +35,26 @@ impl Lease {
     }
 }
 
-/// Renews a lease until it is dropped or the lease is gone. It outlasts any outage. If the cluster
-/// refuses the user until the lease may have expired, the lease counts as gone.
+/// Renews a lease in the background, until this handle is dropped or the lease is gone. Renewals are retried throughout any outage. If the cluster keeps rejecting the user until the lease may have expired, the lease counts as gone.
 #[derive(Debug)]
 pub struct KeepAlive {
-    /// Closed once the lease is gone.
+    /// The lease as of its last renewal. The channel is closed once the lease is gone.
     renewals: watch::Receiver<Lease>,
 }
 
 impl Client {
-    /// Creates a lease. `ttl` is rounded up to whole seconds, and to the cluster's minimum. A retry
-    /// may leave another lease without keys, which expires.
+    /// Creates a lease. `ttl` is rounded up to whole seconds, and to the cluster's minimum. If the call is retried internally, it may leave behind an extra lease without keys, which simply expires.
     ///
     /// # Errors
-    /// When no member answered in time, or the cluster has too many leases.
+    /// When no member responded in time, or the cluster has too many leases.
     pub async fn grant(&self, ttl: Duration) -> Result<Lease, Error> {
         self.grant_with_id(0, ttl).await
     }
 
-    /// Does the same for a lease with this id, or with a new one if that is 0.
+    /// Creates a lease as [`Client::grant`] does, but with the given id. With 0, the cluster chooses the id.
     ///
     /// # Errors
-    /// Those of [`Client::grant`]. [`Error::Invalid`] when the lease exists, which a retry may have caused.
+    /// Those of [`Client::grant`]. [`Error::Invalid`] when the lease already exists, which an internal retry of this call can also cause.
     pub async fn grant_with_id(&self, id: i64, ttl: Duration) -> Result<Lease, Error> {
         let ttl = ttl.as_secs_f64().ceil() as i64;
         self.call(Intent::Repeatable, |this| async move {
@@ -102,7 +100,7 @@ impl Client {
         if lease.ttl.is_zero() { Err(self.not_found(Missing::Lease(id))) } else { Ok(lease) }
     }
 
-    /// Renews a lease in the background, four times in its time to live.
+    /// Renews a lease in the background, four times per time to live.
     #[must_use = "dropping it ends the renewals"]
     pub fn keep_alive(&self, mut lease: Lease) -> KeepAlive {
         let client = self.clone();
@@ -129,6 +127,7 @@ impl Client {
                     }
                 }
             };
+
             tokio::select! {
                 () = sender.closed() => {}
                 () = renew => {}
@@ -137,7 +136,7 @@ impl Client {
         KeepAlive { renewals }
     }
 
-    /// Returns the seconds that a lease has left and, with `keys`, its keys.
+    /// Returns the remaining time to live of a lease, in seconds. If `keys` is true, also returns the attached keys.
     ///
     /// # Errors
     /// [`Error::NotFound`] when there is no such lease.
@@ -157,7 +156,7 @@ impl Client {
     /// Returns the ids of all leases.
     ///
     /// # Errors
-    /// When no member answered in time.
+    /// When no member responded in time.
     pub async fn leases(&self) -> Result<Vec<i64>, Error> {
         self.call(Intent::Read, |this| async move {
             let request = this.request(pb::LeaseLeasesRequest {});
@@ -182,8 +181,7 @@ impl KeepAlive {
         renewals.changed().await.ok().map(|()| self.lease())
     }
 
-    /// Waits until the lease is gone, or may expire within `margin`. Keep that below half of the
-    /// time to live.
+    /// Waits until the lease is gone, or may expire within `margin`. Keep `margin` below half of the time to live.
     pub async fn expiring(&self, margin: Duration) {
         let mut renewals = self.renewals.clone();
         loop {

@@ -1,4 +1,4 @@
-//! Streamed responses, read message by message.
+//! Reads streamed responses, such as lists and backups, one message at a time and with an idle timeout.
 
 use std::time::Duration;
 
@@ -47,7 +47,7 @@ impl List {
 #[derive(Debug)]
 pub(crate) struct Messages<M> {
     pub(crate) addr: String,
-    /// The longest time in which nothing arrives.
+    /// The idle timeout: the stream fails if no byte arrives for this long.
     timeout: Duration,
     transfer: Transfer,
     pub(crate) first: Option<M>,

@@ -1,11 +1,8 @@
 //! Locks and elections, in the layout of etcd's client libraries.
 //!
-//! Each candidate creates the key `NAME/LEASE`, and the oldest key holds the lock. An election is a
-//! lock whose keys have values. The client waits with reads and watches instead of the Lock service,
-//! so a candidate keeps its position when a member fails.
+//! Each candidate creates the key `NAME/LEASE`, and the candidate with the oldest key holds the lock. An election is a lock whose keys have values. The client waits with reads and watches instead of the Lock service, so a candidate keeps its position in the queue when a member fails.
 //!
-//! Each candidate has its own lease, and a release revokes it. So a delayed retry cannot create the
-//! key again afterwards.
+//! Each candidate has its own lease, and releasing the lock revokes that lease. So a delayed retry of the put cannot recreate the key after the release.
 
 use std::time::Duration;
 
@@ -25,14 +22,14 @@ use crate::proto::mvccpb::KeyValue;
 use crate::tries::LONGEST_PAUSE;
 use crate::watch::WatchError;
 
-/// A position in the queue of a lock or an election. If it is dropped without
-/// [`release`](Candidate::release), it stays until its lease expires.
+/// A candidate in the queue of a lock or an election. If it is dropped without [`release`](Candidate::release), its key stays in the queue until its lease expires.
 #[derive(Debug)]
 #[must_use = "dropping it ends the renewals, so the lock is lost when its lease expires"]
 pub struct Candidate {
     client: Client,
     name: String,
     key: String,
+    /// The revision at which the key was created, or 0 if no key was created.
     created: i64,
     keep_alive: KeepAlive,
 }
@@ -46,8 +43,7 @@ pub struct Observer {
     reported: Option<Option<KeyValue>>,
 }
 
-/// Revokes a candidate's lease in the background when the call that would return the candidate is dropped,
-/// or fails.
+/// Revokes a candidate's lease in the background when it is dropped, unless it was disarmed. That removes the candidate from the queue if the call that would return it fails or is cancelled.
 struct Withdrawal<'a> {
     client: &'a Client,
     lease: Option<i64>,
@@ -67,7 +63,7 @@ impl Drop for Withdrawal<'_> {
     fn drop(&mut self) {
         if let (Some(id), Ok(runtime)) = (self.lease, Handle::try_current()) {
             let client = self.client.clone();
-            // If this fails, the lease expires.
+            // The result is ignored: if the revocation fails, the lease expires by itself.
             runtime.spawn(async move { client.revoke_as(Intent::Repeatable, id).await });
         }
     }
@@ -76,8 +72,7 @@ impl Drop for Withdrawal<'_> {
 impl Client {
     /// Waits until this client holds the lock `name`, with a lease of `ttl`.
     ///
-    /// If the call fails or is dropped, as by [`tokio::time::timeout`], a task of the runtime takes it out
-    /// of the queue at once.
+    /// If the call fails or is cancelled, for example by [`tokio::time::timeout`], a background task removes the candidate from the queue immediately.
     ///
     /// # Errors
     /// Those of [`Client::campaign`] and [`Candidate::elected`].
@@ -89,16 +84,15 @@ impl Client {
         Ok(candidate)
     }
 
-    /// Takes the lock `name` as [`Client::lock`] does, unless another candidate is in its queue. It then
-    /// returns `None` without joining it. The queue is all keys below `name/`, so `jobs` is taken while
-    /// `jobs/1` is.
+    /// Takes the lock `name` as [`Client::lock`] does, but returns `None` without joining the queue if another candidate is in it. The queue consists of all keys below `name/`, so the lock `jobs` counts as taken while the lock `jobs/1` is held.
     ///
     /// # Errors
     /// Those of [`Client::lock`]. After [`Error::OutcomeUnknown`] the caller does not hold the lock.
     pub async fn try_lock(&self, name: &str, ttl: Duration) -> Result<Option<Candidate>, Error> {
-        // A loser that joined the queue would make others lose while the lock is free.
+        // The key is created only if the queue is empty. If a failing caller joined the queue even briefly, its key could make other callers fail while nobody holds the lock.
         let is_empty = Compare::absent(queue_of(name));
         let (candidate, withdrawal) = self.join(name, Bytes::new(), ttl, Some(is_empty)).await?;
+
         let late =
             |_| Error::DeadlineExceeded { message: format!("cannot read the lock {name:?}") };
         let holder = if candidate.created == 0 {
@@ -108,6 +102,7 @@ impl Client {
             timeout(self.pool.options().timeout, candidate.elected()).await.map_err(late)??;
             Some(candidate)
         };
+
         withdrawal.cancel();
         Ok(holder)
     }
@@ -115,11 +110,10 @@ impl Client {
     /// Joins the queue of `name` with a value for observers, and with a lease of `ttl` that is
     /// renewed in the background.
     ///
-    /// **It returns before the election**, unlike `Campaign` of etcd's Go client. [`Candidate::lead`] then
-    /// waits for the candidate's turn.
+    /// **It returns before the candidate is elected**, unlike `Campaign` of etcd's Go client. Call [`Candidate::lead`] to wait for the election.
     ///
     /// # Errors
-    /// When no member answered in time. A key that was created is removed in the background, or expires.
+    /// When no member responded in time. If a key was created, it is removed in the background, or expires with its lease.
     pub async fn campaign(
         &self,
         name: &str,
@@ -134,7 +128,7 @@ impl Client {
         Ok(candidate)
     }
 
-    /// Creates a candidate, and its key unless `condition` is false. Without a key its revision is 0.
+    /// Grants a lease, and creates the candidate's key unless `condition` is false. If no key was created, the candidate's revision is 0.
     async fn join(
         &self,
         name: &str,
@@ -142,10 +136,11 @@ impl Client {
         ttl: Duration,
         condition: Option<Compare>,
     ) -> Result<(Candidate, Withdrawal<'_>), Error> {
-        // Its queue would be all keys below `/`.
+        // With an empty name, the queue would consist of all keys below `/`.
         if name.is_empty() {
             return Err(Error::Invalid { message: "the name of the lock is empty".to_owned() });
         }
+
         let lease = self.grant(ttl).await?;
         let withdrawal = Withdrawal::new(self, lease);
         let mut candidate = Candidate {
@@ -155,16 +150,18 @@ impl Client {
             created: 0,
             keep_alive: self.keep_alive(lease),
         };
+
         let get = RangeRequest::new(&candidate.key).keys_only();
-        // A repeated try finds the key that the first one has created.
+        // The transaction is idempotent: the fence requires that the key does not exist yet, so a retry only reads the key that the first attempt created.
         let mut request =
             candidate.fenced().then(candidate.put(value)).then(get.clone()).otherwise(get);
         request.compare.extend(condition);
         let response = self.txn_as(Intent::Repeatable, request).await;
         if matches!(response, Err(Error::Invalid { .. } | Error::Other { .. })) {
-            // The member answers, and the program may end before a task of its runtime has run.
+            // The cluster is reachable, so revoke the lease now. The program may exit on this error before the guard's background task has run.
             let _ = self.revoke_as(Intent::Repeatable, lease.id).await;
         }
+
         let response = response.map_err(self.naming(Missing::Lock(name)))?;
         candidate.created = response.pairs().next().map_or(0, |own| own.create_revision);
         Ok((candidate, withdrawal))
@@ -193,7 +190,7 @@ impl Candidate {
         &self.key
     }
 
-    /// Returns the fencing revision, at which the key was created. Each later holder has a higher one.
+    /// Returns the fencing revision: the revision at which the key was created. Each later holder of the lock has a higher one.
     #[must_use]
     pub fn revision(&self) -> u64 {
         self.created.cast_unsigned()
@@ -205,9 +202,7 @@ impl Candidate {
         self.keep_alive.lease()
     }
 
-    /// Returns a comparison for transactions. Once the candidate is elected, it is true exactly as
-    /// long as the candidate holds the lock. **It is also true while the candidate waits**, so after
-    /// [`Client::campaign`], take it from [`Candidate::lead`].
+    /// Returns a comparison for transactions. Once the candidate is elected, the comparison is true exactly as long as the candidate holds the lock. **It is also true while the candidate is still waiting**, so after [`Client::campaign`], use the one that [`Candidate::lead`] returns.
     #[must_use]
     pub fn fence(&self) -> Compare {
         Compare::create_revision(&self.key).equals(self.revision())
@@ -223,8 +218,7 @@ impl Candidate {
         Ok(self.fence())
     }
 
-    /// Waits, through any outage, until the candidate holds the lock and half of its time to live is
-    /// left. Returns a revision at which it held the lock.
+    /// Waits until the candidate holds the lock and its lease has at least half of its time to live left. Keeps waiting during an outage. Returns a revision at which the candidate held the lock.
     ///
     /// # Errors
     /// [`Error::NotFound`] when its key was removed, or its lease has ended.
@@ -243,13 +237,12 @@ impl Candidate {
         }
     }
 
-    /// Waits until the key is gone, or the lease may expire within `margin`: the time that the holder
-    /// needs to stop its work. Keep that below half of the time to live.
+    /// Waits until the candidate's key is gone, or its lease may expire within `margin`. Set `margin` to the time that the holder needs to stop its work, and keep it below half of the time to live.
     pub async fn lost(&self, margin: Duration) {
         let removed = async {
             while let Ok((revision, _)) = self.position().await {
                 if self.changed(revision).await.is_err() {
-                    // Polls a cluster that has no room for another watch.
+                    // The cluster rejected the watch, for example at its limit on watches. Fall back to polling once per renewal.
                     self.keep_alive.renewed().await;
                 }
             }
@@ -273,7 +266,7 @@ impl Candidate {
     /// Releases the lock, or leaves its queue.
     ///
     /// # Errors
-    /// When no member answered in time. The key then expires with its lease.
+    /// When no member responded in time. The key then expires with its lease.
     pub async fn release(self) -> Result<(), Error> {
         match self.client.revoke_as(Intent::Repeatable, self.lease().id).await {
             Err(error) if error.is_not_found() => Ok(()),
@@ -281,7 +274,7 @@ impl Candidate {
         }
     }
 
-    /// Returns the present revision, and the key just ahead of the candidate's.
+    /// Returns the current revision, and the key that precedes the candidate's in the queue. Fails if the candidate's key is gone.
     async fn position(&self) -> Result<(u64, Option<KeyValue>), Error> {
         let ahead = RangeRequest {
             max_create_revision: self.created - 1,
@@ -299,6 +292,7 @@ impl Candidate {
         self.client.changed(self.key().into(), revision).await
     }
 
+    /// Returns a transaction that succeeds only if the candidate's key has the expected create revision.
     fn fenced(&self) -> TxnRequest {
         TxnRequest::new().when(self.fence())
     }
@@ -313,11 +307,10 @@ impl Candidate {
 }
 
 impl Observer {
-    /// Returns the leader's key and value, or `None` without a leader. Later calls wait for a change,
-    /// through any outage. They return the latest state, and may skip those in between.
+    /// Returns the leader's key and value, or `None` if there is no leader. The first call returns the current state. Each later call waits for a change, also during an outage, and returns the latest state, so it may skip intermediate states.
     ///
     /// # Errors
-    /// When no member answers the first call in time, or the cluster refuses a call.
+    /// When no member responds to the first call in time, or the cluster rejects a call.
     pub async fn next(&mut self) -> Result<Option<KeyValue>, Error> {
         loop {
             let read = || self.client.range(first_of(self.queue.clone(), SortOrder::Ascend));
@@ -333,7 +326,7 @@ impl Observer {
     }
 }
 
-/// Repeats a read until a member serves or refuses it.
+/// Retries a read without a time limit, until it succeeds or fails with an error that is not transient.
 async fn patiently<T, F: Future<Output = Result<T, Error>>>(
     read: impl Fn() -> F,
 ) -> Result<T, Error> {

@@ -1,13 +1,12 @@
 //! Exchanges a user's password for a token, which all clones of a client share.
 //!
 //! ```text
-//!   the first call ──> Authenticate ──> the call with the token ──> the answer
-//!                           ^                     │ refused for its token
-//!                           └───── once a try ────┘
+//!   the first call ──> Authenticate ──> the call with the token ──> the response
+//!                           ^                     │ the token is rejected
+//!                           └── once per attempt ─┘
 //! ```
 //!
-//! The client does not know when a token expires. It logs in again when a member refuses one. Such
-//! a call had no effect, so a write is sent again, too.
+//! The client does not track when a token expires. It logs in again when a member rejects the token. The rejected call had no effect, so even a write is safe to send again.
 
 use std::fmt;
 use std::panic::RefUnwindSafe;
@@ -25,7 +24,7 @@ use crate::proto::etcdserverpb::auth_client::AuthClient;
 use crate::reason::Reason;
 use crate::request::Try;
 
-/// For this time after a refused login, calls fail without another one. Each costs a password hash.
+/// For this long after a rejected login, calls fail with the same error instead of logging in again. Each login costs the server a password hash.
 const REFUSAL_KEPT_FOR: Duration = Duration::from_secs(1);
 
 /// The name and password of a user. `Debug` omits the password.
@@ -33,7 +32,7 @@ const REFUSAL_KEPT_FOR: Duration = Duration::from_secs(1);
 pub struct Credentials {
     user: String,
     password: Arc<dyn Fn() -> String + Send + Sync + RefUnwindSafe>,
-    /// The password of the last login.
+    /// The password of the last successful login.
     accepted: Arc<std::sync::Mutex<Option<String>>>,
 }
 
@@ -44,8 +43,7 @@ impl Credentials {
         Credentials::with_password_source(user, move || password.clone())
     }
 
-    /// Creates credentials that ask `source` for the password at each login, and so follow its changes.
-    /// While the cluster refuses a new password, the last accepted one is tried too.
+    /// Creates credentials that call `source` for the password at each login, so that they pick up a changed password. If the cluster rejects the new password, the last accepted password is tried too.
     pub fn with_password_source(
         user: impl Into<String>,
         source: impl Fn() -> String + Send + Sync + RefUnwindSafe + 'static,
@@ -53,7 +51,7 @@ impl Credentials {
         Credentials { user: user.into(), password: Arc::new(source), accepted: Arc::default() }
     }
 
-    /// Calls `Authenticate`.
+    /// Calls `Authenticate` with the current password. If that is wrong, retries with the last accepted password.
     pub(crate) async fn exchange(&self, this: Try) -> Result<Session, Status> {
         let accepted = || self.accepted.lock().expect("no panic");
         let password = (self.password)();
@@ -77,7 +75,7 @@ impl Credentials {
                 let malformed = |_| Status::internal("the server's token is not valid in a header");
                 let mut token: AsciiMetadataValue =
                     response.into_inner().token.parse().map_err(malformed)?;
-                // Keeps it out of HPACK's tables and of `Debug`.
+                // Keeps the token out of HPACK's compression tables and out of `Debug` output.
                 token.set_sensitive(true);
                 Ok(Session { token: Some(token) })
             }
@@ -102,18 +100,18 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    /// Returns whether another login may cure the failure of a call in this session.
+    /// Returns whether a call of this session failed in a way that a new login may fix.
     pub(crate) fn is_ended_by(&self, failure: &Failure) -> bool {
-        // Once access control is on, a call without a token has the rights of its certificate.
+        // A session has no token if access control was off at the login. Once it is turned on, such calls get only the permissions of the client certificate, so a denied permission also calls for a new login.
         failure.is_refusal(Code::Unauthenticated)
             || self.token.is_none() && failure.is_refusal(Code::PermissionDenied)
     }
 }
 
-/// A user, and the result of the last login.
+/// A user's credentials and the result of the last login, shared by all clones of a client.
 pub(crate) struct Login {
     pub(crate) credentials: Credentials,
-    /// Locked during a login, so that concurrent calls share it.
+    /// Stays locked during a login, so that concurrent calls wait for that login instead of starting their own.
     state: Mutex<State>,
 }
 
@@ -123,7 +121,7 @@ enum State {
     Refused { failure: Failure, until: Instant },
 }
 
-// Each change of the state is one assignment. Without this, `Client` would not be `UnwindSafe`.
+// Each change of the state is a single assignment, so a panic cannot leave it inconsistent. Without this impl, `Client` would not be `UnwindSafe`.
 impl RefUnwindSafe for Login {}
 
 impl Login {
@@ -131,7 +129,7 @@ impl Login {
         Login { credentials, state: Mutex::new(State::LoggedOut) }
     }
 
-    /// Returns the present session, after a login that is under way.
+    /// Returns the current session, if there is one. If a login is in progress, waits for it first.
     pub(crate) async fn current(&self) -> Option<Arc<Session>> {
         match &*self.state.lock().await {
             State::LoggedIn(session) => Some(Arc::clone(session)),
@@ -139,7 +137,7 @@ impl Login {
         }
     }
 
-    /// Returns the present session. Runs `log_in` if there is none, or it is the `ended` one.
+    /// Returns the current session. Runs `log_in` first if there is none, or if it is the one that the caller has found to be invalid.
     pub(crate) async fn session<F: Future<Output = Result<Session, Failure>>>(
         &self,
         ended: Option<&Arc<Session>>,
@@ -155,6 +153,7 @@ impl Login {
             }
             State::LoggedOut | State::LoggedIn(_) | State::Refused { .. } => {}
         }
+
         *state = State::LoggedOut;
         let result = log_in().await.map(Arc::new);
         *state = match &result {
@@ -190,7 +189,7 @@ mod tests {
         assert!(failure.into_error(Intent::Read).is_unauthenticated());
     }
 
-    /// Counts the logins, which end with `code`.
+    /// Requests a session with a fake login that ends with `code`, and counts the logins in `count`.
     async fn session(
         login: &Login,
         ended: Option<&Arc<Session>>,

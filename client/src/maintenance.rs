@@ -11,10 +11,10 @@ use crate::proto::etcdserverpb::{
 };
 
 impl Client {
-    /// Returns the members as one of them knows them. It needs no quorum, so the list may be stale.
+    /// Returns the member list from the local state of one member. It needs no quorum, so the list may be stale.
     ///
     /// # Errors
-    /// When no member answered in time.
+    /// When no member responded in time.
     pub async fn member_list(&self) -> Result<MemberListResponse, Error> {
         self.call(Intent::Read, |this| async move {
             let request = this.request(MemberListRequest::default());
@@ -37,8 +37,7 @@ impl Client {
         .await
     }
 
-    /// Removes the member or the reservation with this member id. Unlike [`Client::remove`], it also removes a member
-    /// that runs, and ignores `min-voters`.
+    /// Removes the member or the reservation with this member id. Unlike [`Client::remove`], it also removes a running member, and ignores `min-voters`.
     ///
     /// # Errors
     /// [`Error::OutcomeUnknown`] when it may have been removed. Any other error means it was not.
@@ -51,7 +50,7 @@ impl Client {
         .await
     }
 
-    /// Lists, raises or disarms alarms. The default request lists all.
+    /// Lists, raises or disarms alarms. The default request lists all alarms.
     ///
     /// # Errors
     /// [`Error::OutcomeUnknown`] when the alarm may have changed. Any other error means it did not.

@@ -1,4 +1,4 @@
-//! The time limits of the client, the choice of the members that it calls, and its certificates.
+//! The options of the client: timeouts, member discovery and TLS.
 
 use std::fmt;
 use std::time::Duration;
@@ -7,35 +7,30 @@ use tonic::transport::ClientTlsConfig;
 
 use crate::failure::Error;
 
-/// The longest time limit, a century. The deadline of a much longer one would overflow the clock.
+/// The cap on all timeouts: a century. Adding a much longer duration to an `Instant` would overflow.
 pub(crate) const MAX_LIMIT: Duration = Duration::from_hours(100 * 365 * 24);
 
-/// The options of a [`Client`](crate::Client). No time may be zero; [`Duration::MAX`] means no limit.
+/// The options of a [`Client`](crate::Client). No duration may be zero; [`Duration::MAX`] means no limit.
 /// `Debug` omits the certificates and the key.
 ///
-/// A release may add options, so end a literal with `..Options::default()`.
+/// A later release may add options, so end a struct literal with `..Options::default()`.
 #[derive(Clone)]
 pub struct Options {
-    /// The time limit of a call, over all its tries. For a list or a backup, it limits the time in which nothing
-    /// arrives.
+    /// The timeout of a call, across all its attempts. For a list or a backup, it is an idle timeout: it limits only the time in which nothing arrives.
     pub timeout: Duration,
-    /// The time for which one try of a read waits while nothing of its response arrives. Then the client tries the
-    /// next member, with twice the limit. A write has no such limit, because it is not retried while its outcome
-    /// is unknown.
+    /// The idle timeout of one attempt of a read. If no part of the response arrives for this long, the client tries the next member, with twice the timeout. It does not apply to writes, because a write is not retried while its outcome is unknown.
     pub try_timeout: Duration,
     /// The time limit for opening a connection.
     pub connect_timeout: Duration,
     /// The time without received data after which an HTTP/2 PING probes a connection, idle or not.
     pub keepalive_interval: Duration,
-    /// The time limit of the response to that PING. Then the connection is closed.
+    /// The time to wait for the response to a keepalive PING, before the connection is closed.
     pub keepalive_timeout: Duration,
-    /// Whether the client learns the members from the cluster and sends each call to the one that
-    /// suits it best. If `false`, it calls only the endpoints, for example to check whether they
-    /// serve.
+    /// Whether the client discovers the members of the cluster, and sends each call to the most suitable one. If `false`, it calls only the given endpoints, for example to check that they are serving.
     pub discover: bool,
     /// The CA that the client trusts, and its own certificate if the members require one. The
     /// certificate of a member must be valid for the host of its address. `None` for plaintext.
-    /// Errors name its parts by the flags of `mokv`, such as `--cacert`.
+    /// Error messages refer to these settings by the flags of the `mokv` command, such as `--cacert`.
     pub tls: Option<ClientTlsConfig>,
 }
 
@@ -54,7 +49,7 @@ impl Default for Options {
 }
 
 impl Options {
-    /// Refuses a time of zero, with which no call can succeed, and bounds the others.
+    /// Rejects a duration of zero, with which no call could succeed, and caps all durations at `MAX_LIMIT`.
     pub(crate) fn checked(mut self) -> Result<Options, Error> {
         for (name, time) in [
             ("timeout", &mut self.timeout),
@@ -74,7 +69,7 @@ impl Options {
     }
 }
 
-// tonic's `Debug` prints the bytes of the private key.
+// Not derived, because the `Debug` of tonic's TLS configuration prints the bytes of the private key.
 impl fmt::Debug for Options {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Options")

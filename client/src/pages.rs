@@ -20,14 +20,13 @@ use crate::request::{MAX_RESPONSE_BYTES, Try, connect_etcd};
 use crate::tries::FirstTry;
 use plan::{MAX_PAGE_BYTES, MIN_PAGE_KEYS, Page, Plan, SAFE_PAGE_KEYS};
 
-/// A range that is being read in the order of its keys. All pages have the same revision.
+/// A paginated read of a range, in key order. All pages are read at the same revision.
 #[derive(Debug)]
 pub struct Pages {
     client: Client,
     request: RangeRequest,
     plan: Plan,
-    /// The member that has sent the last page. It sends the next one too, because TCP would slow down a connection
-    /// that is idle while another member sends.
+    /// The member that sent the last page. The next request goes to the same member, because TCP shrinks the congestion window of an idle connection, so alternating between members would be slower.
     member: Option<String>,
     /// The number of keys that may still be returned.
     left: usize,
@@ -35,10 +34,10 @@ pub struct Pages {
     cluster_id: u64,
 }
 
-/// The response to the request of a plan.
+/// The response to one page request, with the facts that size the next page.
 struct Fetched {
     response: RangeResponse,
-    /// The time of the successful try, without that of a connection or a login.
+    /// The duration of the successful attempt, without the time to connect or log in.
     elapsed: Duration,
     member: String,
     is_mokv: bool,
@@ -54,7 +53,7 @@ impl Client {
         Pages { client: self.clone(), request, plan, member: None, left, total: 0, cluster_id: 0 }
     }
 
-    /// Reads all keys that begin with `prefix` linearizably, in their order and at one revision.
+    /// Reads all keys that begin with `prefix` linearizably, sorted by key and at one revision.
     ///
     /// # Errors
     /// Those of [`Pages::next`].
@@ -66,12 +65,10 @@ impl Client {
 impl Pages {
     /// Returns the next keys, or `None` after the last. A failed or cancelled call can be repeated.
     ///
-    /// While a page is arriving, [`Options::timeout`](crate::Options::timeout) applies to each two of its keys.
+    /// While the response keeps arriving, a page may take one [`Options::timeout`](crate::Options::timeout) for every two keys that it requests.
     ///
     /// # Errors
-    /// [`Error::Invalid`] when the request has another order, or its revision
-    /// [was compacted](Error::is_compacted). A stale read also gets that from a member that is behind the
-    /// one that served the first page.
+    /// [`Error::Invalid`] when the request is not sorted by ascending key, or its revision [was compacted](Error::is_compacted). A stale read also gets this error from a member that has not reached the revision of the first page.
     pub async fn next(&mut self) -> Result<Option<Vec<KeyValue>>, Error> {
         while self.left > 0 {
             let pairs = self.read_page().await?;
@@ -82,7 +79,7 @@ impl Pages {
         Ok(None)
     }
 
-    /// Makes the next request of the plan, and returns its new keys. A window may have none.
+    /// Fetches the next page, and returns the keys that no earlier page had. The result can be empty before the end of the range, if the requested sub-range has no keys.
     async fn read_page(&mut self) -> Result<Vec<KeyValue>, Error> {
         let request = &self.request;
         if request.sort_target() != SortTarget::Key || request.sort_order() == SortOrder::Descend {
@@ -98,6 +95,8 @@ impl Pages {
             let message = "the server has more keys, but has returned none".to_owned();
             return Err(Error::Other { code: "INTERNAL".to_owned(), message });
         }
+
+        // The first page fixes the revision of all later pages.
         if self.request.revision <= 0 {
             self.request.revision = response.revision().cast_signed();
         }
@@ -116,24 +115,25 @@ impl Pages {
             is_count_costly: !is_mokv,
         });
 
-        pairs.drain(..usize::from(is_repeated));
+        if is_repeated {
+            pairs.remove(0);
+        }
         pairs.truncate(self.left);
         self.left = if has_more { self.left - pairs.len() } else { 0 };
         self.plan.limit = self.plan.limit.min(self.left.saturating_add(1).max(MIN_PAGE_KEYS));
         Ok(pairs)
     }
 
-    /// Sends the planned request once. After a failure, it retries with the smallest request, because each further
-    /// try of a page that is too large would make a server read all of it again.
+    /// Fetches the planned page. The full-size request is sent only once, and all retries ask for the smallest page. If the page failed because it was too large, each retry at that size would make a server read all of it again.
     async fn fetch(&mut self) -> Result<Fetched, Error> {
         let timeout = self.client.pool.options().timeout;
         let began = Instant::now();
         let addr =
             self.member.take().unwrap_or_else(|| self.client.pool.choose(Intent::Read, None));
         let mut first = FirstTry { addr, failure: None };
+
         if self.plan.limit > MIN_PAGE_KEYS {
-            // The values may be much larger than those of the last page. Abandoning a response that is still
-            // arriving would only waste its bytes, so it gets the time of the smallest pages that it replaces.
+            // The values may be much larger than those of the last page. Abandoning a response that is still arriving would waste its bytes, so the deadline is the sum of the timeouts of the smallest pages that would replace this one.
             let pages = (self.plan.limit / MIN_PAGE_KEYS) as u32;
             let deadline = began + (timeout * pages).min(MAX_LIMIT);
             let is_safe = self.plan.limit <= SAFE_PAGE_KEYS;
@@ -146,14 +146,14 @@ impl Pages {
             self.plan.retreat();
         }
 
-        // The time in which the failed page was arriving does not count.
+        // The retries are charged at most one idle timeout for the failed attempt, because it may have been receiving data for much longer.
         let spent = began.elapsed().min(self.client.try_limit(Intent::Read));
         let deadline = Instant::now() + (timeout - spent);
         let send = |member| self.send(member, MAX_RESPONSE_BYTES);
         self.client.try_from(Some(first), Intent::Read, deadline, send).await
     }
 
-    /// Fails at the start of a response above `max_bytes`.
+    /// Sends the planned request. Fails as soon as the response announces a size above `max_bytes`.
     async fn send(&self, member: Try, max_bytes: usize) -> Result<Fetched, tonic::Status> {
         let request = member.request(RangeRequest {
             key: Bytes::copy_from_slice(&self.plan.start),
@@ -180,7 +180,7 @@ impl Pages {
         self.cluster_id
     }
 
-    /// Returns the number of keys in the range, whatever the limit, once [`Pages::next`] has succeeded.
+    /// Returns the number of keys in the range, regardless of the request's limit. Valid once [`Pages::next`] has succeeded.
     #[must_use]
     pub fn total(&self) -> u64 {
         self.total

@@ -1,19 +1,15 @@
-//! Sends concurrent calls through streams of `mokv.v1.Pipeline`.
+//! Batches concurrent calls onto shared gRPC streams of `mokv.v1.Pipeline`, which costs less CPU time than one stream per call.
 //!
 //! ```text
-//!   a call ── alone, large, or no pipeline has room ──> unary
+//!   a call ── alone, large, or all pipelines are full ──> unary
 //!      └──> queue ── the transport asks for a message ──> sent ── a result ──> the caller
 //!             │ the stream ends                            │ the stream ends
 //!          not done                          not done after `is_last`, otherwise unknown
 //! ```
 //!
-//! A pipeline belongs to one connection and one token. It takes calls only once the server has stated its
-//! limits, so servers and proxies without the service get none. Its calls never wait for the stream's
-//! window: further ones open another pipeline.
+//! A pipeline is one such stream, and belongs to one connection and one auth token. It accepts calls only after the server has sent its limits, so no call is lost on a server or proxy that lacks the service. Calls never wait for the stream's flow-control window: when all pipelines are full, the client opens another one.
 //!
-//! To a proxy, a pipeline is one request: it has a size limit, and stays with one member. So a pipeline is
-//! retired by size, age, silence or a failure. It then takes no new call, ends its requests, and still
-//! delivers its results. For the same reason, each retry is a unary call.
+//! A proxy treats a pipeline as one request: it limits the request's size, and routes all of it to one member. So a pipeline is *retired* when it becomes too large or too old, receives nothing, or has a transient failure. A retired pipeline accepts no new call and closes its request stream, but still delivers the outstanding results. For the same reason each retry is a unary call, which the proxy can route to another member.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -36,25 +32,25 @@ use crate::proto::v1::pipeline_result::Response;
 use crate::proto::v1::{PipelineCall, PipelineLimits, PipelineRequest, PipelineResponse};
 use crate::request::{MAX_RESPONSE_BYTES, with_token};
 
-/// The largest call of a pipeline. A larger one gains little.
+/// The size of the largest request that is sent through a pipeline. A larger one would gain little from batching.
 pub(crate) const MAX_CALL_BYTES: usize = 2 << 10;
-/// The size of a call beside its request.
+/// The bytes that a pipelined call adds to its request, for its id and timeout.
 const ENVELOPE_BYTES: usize = 12;
-/// The most further bytes of a call that has a long timeout and a message of its own.
+/// The most bytes that a call needs beyond `ENVELOPE_BYTES`, if it has a long timeout and is alone in its gRPC message.
 const FRAMING_BYTES: usize = 8;
-/// The expected size of the results that a pipeline waits for: half of the client's window for a stream.
+/// The limit on the expected total size of a pipeline's outstanding results: half of the client's flow-control window for a stream.
 const MAX_RESULTS_BYTES: usize = 1 << 20;
-/// The most pipelines of one token, and of a connection.
+/// The maximum number of pipelines: the first value per auth token, the second per connection.
 const MAX_PIPELINES: (usize, usize) = (8, 64);
-/// The size at which a pipeline is retired. By default, nginx resets a request at 1 MiB.
+/// The total size of requests at which a pipeline stops accepting calls. By default, nginx resets a request stream at 1 MiB.
 const RETIRE_BYTES: usize = 768 << 10;
-/// The size at which a pipeline opens its successor, so that no call is unary in between.
+/// The total size of requests at which a pipeline opens its successor. That is before `RETIRE_BYTES`, so that the successor is ready in time, and no call falls back to unary.
 const SUCCESSOR_BYTES: usize = 512 << 10;
-/// The age at which a pipeline is retired, so that a proxy can choose another member.
+/// The age at which a pipeline stops accepting calls, so that a proxy can route the next pipeline to another member.
 const MAX_AGE: Duration = Duration::from_secs(10);
-/// A pipeline is retired after one to two such times without a response: it is idle, or its member hangs.
+/// The interval at which a pipeline checks for responses. After a whole interval without any, it is idle or its member hangs, so it stops accepting calls.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The time without new pipelines after one has broken, or the first one was refused.
+/// How long the client opens no new pipeline on a connection, after a pipeline has broken or the server has rejected the first one.
 const PAUSE: Duration = Duration::from_mins(1);
 
 type Answer = Result<Response, Status>;
@@ -64,9 +60,9 @@ type Answer = Result<Response, Status>;
 pub(crate) struct Pipelines {
     pub(crate) addr: String,
     channel: Channel,
-    /// Runs the connection. The runtime of a caller may be idle while others wait for results.
+    /// The runtime that drives the connection. Pipeline tasks run on it, because the runtime of the caller that opens a pipeline may go idle while other callers still wait for results.
     runtime: Handle,
-    /// The number of calls in flight that suit a pipeline.
+    /// The number of calls in flight that are eligible for a pipeline.
     callers: AtomicUsize,
     state: Mutex<State>,
 }
@@ -74,20 +70,25 @@ pub(crate) struct Pipelines {
 #[derive(Debug, Default)]
 struct State {
     open: BTreeMap<u64, Pipeline>,
+    /// The number of pipelines opened so far. It is also the key of the latest one.
     opened: u64,
-    /// A server has accepted a pipeline on this connection.
+    /// True once the server has accepted a pipeline on this connection.
     is_supported: bool,
+    /// No new pipeline is opened before this time.
     paused_until: Option<Instant>,
     /// The moving average of the size of a result.
     result_bytes: usize,
 }
 
+/// One gRPC stream that carries many calls.
 #[derive(Debug, Default)]
 struct Pipeline {
     token: Option<AsciiMetadataValue>,
+    /// The limits that the server has sent. The pipeline accepts no call before they arrive.
     limits: Option<PipelineLimits>,
+    /// The calls that were not sent yet, each with its deadline.
     queue: Vec<(Request, Instant, Caller)>,
-    /// The calls without a result, by id.
+    /// The sent calls that have no result yet, by id.
     sent: slab::Slab<Caller>,
     /// The size of the queued and sent calls.
     bytes: usize,
@@ -95,33 +96,35 @@ struct Pipeline {
     total_bytes: usize,
     /// Wakes the task that sends the queue.
     sender: Option<Waker>,
-    /// That task has let the others run since its last message.
+    /// True if the sending task has yielded since its last message, so that more calls could join the queue.
     has_yielded: bool,
-    /// No response has come since the last check.
+    /// True if no response has arrived since the last periodic check.
     is_silent: bool,
     retires_at: Option<Instant>,
+    /// True once the pipeline accepts no new calls. It still delivers the outstanding results.
     is_retired: bool,
 }
 
+/// The channel to the caller that waits for a result, and the size of its call.
 #[derive(Debug)]
 struct Caller {
     answer: oneshot::Sender<Answer>,
     bytes: usize,
 }
 
-/// Counts a call in flight.
+/// Counts a call as in flight on its connection until it is dropped. A call uses a pipeline only if other calls are in flight.
 pub(crate) struct InFlight {
     pub(crate) pipelines: Arc<Pipelines>,
     is_alone: bool,
 }
 
-/// A call that a pipeline has taken.
+/// A call that a pipeline has accepted: the pipeline's number, and the receiver of the result.
 pub(crate) struct Ticket {
     number: u64,
     answer: oneshot::Receiver<Answer>,
 }
 
-/// Ends a pipeline when its task ends, also with its runtime.
+/// The task that runs one pipeline. Dropping it removes the pipeline and fails its pending calls, which also happens if the runtime shuts down.
 struct Running {
     pipelines: Arc<Pipelines>,
     number: u64,
@@ -134,7 +137,7 @@ impl InFlight {
         InFlight { is_alone: pipelines.callers.fetch_add(1, Relaxed) == 0, pipelines }
     }
 
-    /// Queues the call in the oldest pipeline that has room. Returns `None` if the call must be unary.
+    /// Queues the call in the oldest pipeline that has capacity. Returns `None` if the call must be unary.
     pub(crate) fn enqueue(
         &self,
         token: Option<&AsciiMetadataValue>,
@@ -146,22 +149,25 @@ impl InFlight {
         if self.is_alone {
             return None;
         }
+
         let request = request();
         let bytes = ENVELOPE_BYTES + request_bytes;
         let (answer, receiver) = oneshot::channel();
         let mut state = self.pipelines.lock();
         let result_bytes = state.result_bytes;
         let found = state.active(token).find_map(|(number, it)| {
-            // A timer would be late on a runtime that was idle while a proxy closed the stream.
+            // The age is checked here, not by a timer. On an idle runtime a timer fires late, and a proxy may have closed the stream by then.
             it.is_retired = it.retires_at.is_some_and(|at| now >= at);
             (!it.is_retired && it.has_room(bytes, result_bytes)).then_some((*number, it))
         });
         let Some((number, pipeline)) = found else {
+            // This call goes unary. Open a pipeline for later calls, unless one is still waiting for the server's limits.
             if state.active(token).all(|(_, it)| it.limits.is_some()) {
                 self.pipelines.open(state, token);
             }
             return None;
         };
+
         let was_young = pipeline.is_young();
         let sender = pipeline.push(request, deadline, Caller { answer, bytes });
         match was_young && !pipeline.is_young() {
@@ -172,7 +178,7 @@ impl InFlight {
         Some(Ticket { number, answer: receiver })
     }
 
-    /// Waits for the result of the call. Returns `None` at the deadline.
+    /// Waits for the result of the call. At the deadline, returns `None` and stops new calls from using that pipeline, because its member may hang.
     pub(crate) async fn answer(&self, ticket: Ticket, deadline: Instant) -> Option<Answer> {
         let answer = timeout_at(deadline, ticket.answer).await.ok();
         if answer.is_none()
@@ -203,13 +209,15 @@ impl Pipelines {
         {
             return;
         }
+
         state.opened += 1;
         let number = state.opened;
         let retires_at = Some(Instant::now() + MAX_AGE);
         state
             .open
             .insert(number, Pipeline { token: token.cloned(), retires_at, ..Pipeline::default() });
-        // A runtime that has shut down drops the task at once, which takes the lock.
+
+        // Unlock before spawning: a runtime that has shut down drops the task immediately, and its `Drop` takes this lock.
         drop(state);
         let outcome = Interrupted::Unknown("the pipeline ended without a result".to_owned());
         let running = Running { pipelines: Arc::clone(self), number, outcome };
@@ -222,7 +230,7 @@ impl Pipelines {
 }
 
 impl State {
-    /// Returns the pipelines of a token that are not retired, the oldest first.
+    /// Returns the pipelines of `token` that still accept calls, oldest first.
     fn active(
         &mut self,
         token: Option<&AsciiMetadataValue>,
@@ -246,7 +254,7 @@ impl Pipeline {
         self.sender.take()
     }
 
-    /// A server returns window in steps, so only half of it is always open.
+    /// Returns whether the pipeline can take another call of `bytes`. A server replenishes the flow-control window in steps, so only half of the window is certain to be available.
     fn has_room(&self, bytes: usize, result_bytes: usize) -> bool {
         let calls = self.queue.len() + self.sent.len();
         self.limits.is_some_and(|limits| {
@@ -256,18 +264,20 @@ impl Pipeline {
         })
     }
 
-    /// Returns the queued calls, without the cancelled and the expired ones.
+    /// Returns the next message of the request stream, with all queued calls that are neither cancelled nor expired.
     fn poll_message(&mut self, cx: &mut Context<'_>) -> Poll<Option<PipelineRequest>> {
         if self.queue.is_empty() {
             self.sender = Some(cx.waker().clone());
             return if self.is_retired { Poll::Ready(None) } else { Poll::Pending };
         }
-        // tokio runs a woken task next, so each message would have one call.
+
+        // Yield once before each message, so that other callers can add to the queue. tokio runs a woken task next, so otherwise each message would carry a single call.
         self.has_yielded = !self.has_yielded;
         if self.has_yielded {
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
+
         let now = Instant::now();
         let mut calls = Vec::with_capacity(self.queue.len());
         for (request, deadline, caller) in self.queue.drain(..) {
@@ -284,6 +294,7 @@ impl Pipeline {
 }
 
 impl Running {
+    /// Opens the stream, sends the queued calls, and delivers their results until the stream ends.
     async fn run(mut self, token: Option<AsciiMetadataValue>) {
         let pipelines = Arc::clone(&self.pipelines);
         let number = self.number;
@@ -292,6 +303,7 @@ impl Running {
             state.open.get_mut(&number).map_or(Poll::Ready(None), |it| it.poll_message(cx))
         });
         let request = with_token(requests, token);
+
         let receive = async {
             let client = PipelineClient::new(self.pipelines.channel.clone());
             let responses = client.max_decoding_message_size(MAX_RESPONSE_BYTES).run(request).await;
@@ -305,15 +317,18 @@ impl Running {
             }
             Ok::<_, Status>(None)
         };
+
         let ended = tokio::select! {
             ended = receive => ended,
             () = self.supervise() => Ok(None),
         };
+
         match ended {
             Ok(Some(mut rest)) => {
+                // The server has sent `is_last`, so the calls without a result never began.
                 self.outcome = Interrupted::NotBegun;
                 drop(self);
-                // Otherwise the server counts the stream as cancelled.
+                // Wait for the server's trailers. If the stream were dropped earlier, the server would count it as cancelled.
                 let _ = tokio::time::timeout(CHECK_INTERVAL, rest.message()).await;
             }
             Ok(None) => {}
@@ -321,15 +336,18 @@ impl Running {
         }
     }
 
+    /// Passes each result in a response to its caller.
     fn deliver(&self, PipelineResponse { mut results, limits, .. }: PipelineResponse) {
         let mut answers = Vec::with_capacity(results.len());
         let mut state = self.pipelines.lock();
         let State { open, result_bytes, is_supported, .. } = &mut *state;
         let Some(pipeline) = open.get_mut(&self.number) else { return };
-        // A proxy that buffers requests passes the limits on only after their end.
+
+        // Ignore limits that arrive after the pipeline was retired. A proxy that buffers whole requests delivers them only once the request stream has ended, and pipelines cannot work through it.
         pipeline.limits = pipeline.limits.or(limits.filter(|_| !pipeline.is_retired));
         *is_supported |= pipeline.limits.is_some();
         pipeline.is_silent = false;
+
         for result in &mut results {
             let Some(caller) = pipeline.sent.try_remove(result.id as usize) else { continue };
             pipeline.bytes -= caller.bytes;
@@ -340,6 +358,7 @@ impl Running {
             answers.push((caller.answer, &mut result.response));
         }
         drop(state);
+
         for (caller, response) in answers {
             let _is_gone = caller.send(match response.take() {
                 Some(Response::Status(it)) => {
@@ -351,8 +370,9 @@ impl Running {
         }
     }
 
-    /// Retires a silent pipeline, and ends the requests of a retired one. Returns if the server does
-    /// not end the stream then, and no caller waits.
+    /// Checks the pipeline periodically. Retires it if no response has arrived for a whole interval, and closes the request stream of a retired pipeline.
+    ///
+    /// Returns if the server has not ended the stream by the next check, and no caller is waiting any more.
     async fn supervise(&self) {
         let mut has_ended = false;
         let mut checks = interval_at(Instant::now() + CHECK_INTERVAL, CHECK_INTERVAL);
@@ -364,7 +384,9 @@ impl Running {
             if has_ended && it.sent.iter().all(|(_, caller)| caller.answer.is_closed()) {
                 return;
             }
-            it.is_retired |= std::mem::replace(&mut it.is_silent, true);
+
+            it.is_retired |= it.is_silent;
+            it.is_silent = true;
             has_ended = it.is_retired;
             let sender = it.sender.take_if(|_| has_ended);
             drop(state);
@@ -377,14 +399,16 @@ impl Drop for Running {
     fn drop(&mut self) {
         let mut state = self.pipelines.lock();
         let Some(pipeline) = state.open.remove(&self.number) else { return };
+
         let pause = match pipeline.limits {
             Some(_) if pipeline.is_retired || self.outcome == Interrupted::NotBegun => None,
-            // The member was busy, or a proxy chose one that is stopping.
+            // The server never sent limits, but has accepted earlier pipelines. Probably the member was busy, or a proxy chose one that is shutting down, so pause only briefly.
             None if state.is_supported => Some(CHECK_INTERVAL),
             _ => Some(PAUSE),
         };
         state.paused_until = state.paused_until.max(pause.map(|it| Instant::now() + it));
         drop(state);
+
         pipeline.sender.into_iter().for_each(Waker::wake);
         for (_, caller) in pipeline.sent {
             let _is_gone = caller.answer.send(Err(self.outcome.clone().into()));

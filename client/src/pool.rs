@@ -1,4 +1,6 @@
-//! The known members, their connections, and the choice of the member for the next try.
+//! Tracks the cluster's members and the connections to them, and chooses the member for each attempt of a call.
+//!
+//! The *seeds* are the endpoints that the program has passed to the client. All other addresses are discovered from the cluster, and are used only after the server there has reported the same cluster id.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,8 +15,7 @@ use crate::options::Options;
 use crate::pipeline::Pipelines;
 use crate::proto::api::Server;
 
-/// For this time after a failed connection, a member is tried last, so that calls do not wait for
-/// it.
+/// For this long after its connection has failed, a member is tried last, so that calls do not keep waiting for a dead member.
 const COOL_DOWN: Duration = Duration::from_secs(1);
 /// The age at which the list of members is requested again.
 pub(crate) const MEMBERS_FRESH_FOR: Duration = Duration::from_secs(5);
@@ -30,33 +31,34 @@ pub(crate) struct Pool {
 
 #[derive(Debug, Default)]
 struct State {
-    /// The cluster of the first seed that answered. Only [`Pool::end_survey`] gives it up.
+    /// The id of the cluster to which the client is bound: that of the first seed that responded. Only [`Pool::end_survey`] switches to another cluster.
     cluster: Option<String>,
+    /// True while a background task requests the cluster id at all known addresses.
     is_surveying: bool,
     /// The leader's address in the last response to `GetServers`.
     leader: Option<String>,
     /// The other voters' addresses.
     followers: Vec<String>,
-    /// The seeds are non-voters, so the voters may be far away.
+    /// True if the seeds are non-voters. Reads then prefer the seeds, because the voters may be far away.
     prefers_seeds: bool,
-    /// The connection of each used address. `learn` drops those that are neither seeds nor members.
+    /// The connection to each address in use. A refresh of the member list drops those that are neither seeds nor members.
     connections: BTreeMap<String, Connection>,
-    /// True if members were learned, or a try failed, since [`Pool::claim_unverified`] was called.
+    /// True if discovered addresses may need a check of their cluster id: the member list was updated, or a connection has failed, since the last [`Pool::claim_unverified`].
     is_verification_due: bool,
     /// The addresses whose cluster id is being requested in the background.
     verifying: BTreeSet<String>,
     /// Addresses whose connection failed, and when each becomes an ordinary candidate again.
     cooling: BTreeMap<String, Instant>,
-    /// Counts the choices, for the rotation.
+    /// The number of choices so far. It is the offset for the round robin over the addresses.
     turn: usize,
-    /// The time of the last request for the members.
+    /// The time of the last request for the member list.
     asked_at: Option<Instant>,
 }
 
 impl Pool {
     /// Creates a pool that knows only the given addresses, `host:port` each.
     pub(crate) fn new(endpoints: Vec<String>, options: Options) -> Result<Pool, Error> {
-        // A list may have been split at a comma within a password, so this check comes first.
+        // This check comes first because the other errors quote an endpoint. If a list was split at a comma within a password, an endpoint without the `@` holds a part of that password.
         endpoints.iter().try_for_each(|endpoint| refuse_user(endpoint))?;
         let seeds: Vec<String> =
             endpoints.iter().map(|text| normalize(text)).collect::<Result<_, _>>()?;
@@ -81,12 +83,12 @@ impl Pool {
         &self.options
     }
 
-    /// Returns the address for the next try. `failed` is the address of the last try, if it failed.
+    /// Returns the address for the next attempt, and advances the round robin. `failed` is the address of the previous attempt, which is avoided.
     pub(crate) fn choose(&self, intent: Intent, failed: Option<&str>) -> String {
         self.best(intent, failed, 1)
     }
 
-    /// Returns the same without taking a turn, so that the tries of a call reach every member.
+    /// Returns an address as `choose` does, but does not advance the round robin. Otherwise a refresh between two retries would make the retries skip members.
     pub(crate) fn peek(&self, intent: Intent, failed: Option<&str>) -> String {
         self.best(intent, failed, 0)
     }
@@ -99,8 +101,9 @@ impl Pool {
         best
     }
 
-    /// Chooses the member for a first try, if it runs mökv and its connection is admitted. Returns its
-    /// pipelines, and whether a verification or a refresh is due.
+    /// Chooses the member for the first attempt of a call. Returns the pipelines of its connection, and whether a background verification or refresh of the members is due.
+    ///
+    /// Returns `None` unless the member runs mökv, and has an open connection that is verified to belong to this client's cluster.
     pub(crate) fn choose_pipelines(
         &self,
         intent: Intent,
@@ -143,7 +146,7 @@ impl Pool {
         Ok(connection)
     }
 
-    /// Returns whether the connection to `addr` leads to this client's cluster, and drops it if not.
+    /// Returns whether the connection to `addr` belongs to this client's cluster, and drops it if not. The first seed that responds determines that cluster.
     pub(crate) fn admit(&self, addr: &str, connection: &Connection) -> bool {
         let mut state = self.lock();
         let is_seed = self.seeds.iter().any(|seed| seed == addr);
@@ -151,7 +154,7 @@ impl Pool {
             state.cluster = connection.cluster().map(str::to_owned);
             return true;
         }
-        // A proxy may hide the id.
+        // A proxy may hide the cluster id, so a seed with an empty id is accepted.
         let is_admitted =
             state.is_of_cluster(connection) || is_seed && connection.cluster() == Some("");
         if !is_admitted {
@@ -160,17 +163,16 @@ impl Pool {
         is_admitted
     }
 
-    /// Returns all known addresses to one caller at a time, which then calls [`Pool::end_survey`].
+    /// Begins a poll of the cluster ids at all known addresses, and returns those addresses. Returns `None` if a poll is already running. The caller must then call [`Pool::end_survey`].
     pub(crate) fn claim_survey(&self) -> Option<BTreeSet<String>> {
         let mut state = self.lock();
         let is_claimed = std::mem::replace(&mut state.is_surveying, true);
         (!is_claimed).then(|| state.candidates(Intent::Read, &self.seeds).cloned().collect())
     }
 
-    /// Changes to another cluster if no address leads to the present one. `clusters` has the answer at each address.
+    /// Ends a poll of cluster ids, and switches to another cluster if no address belongs to the current one any more. `clusters` has the identity that each address reported.
     ///
-    /// A stranger may have taken one address during an outage, so all seeds must lead to the new cluster. After a
-    /// lost majority most seeds never answer again, so one is enough if its cluster was recovered from the present one.
+    /// An unrelated cluster may have taken over one address during an outage, so all seeds must report the new cluster. The exception is a recovery from a lost majority, after which most seeds never respond again: one seed is enough if its cluster lists the current one as a former id.
     pub(crate) fn end_survey(&self, clusters: &BTreeMap<String, Lineage>) {
         let mut state = self.lock();
         state.is_surveying = false;
@@ -187,8 +189,7 @@ impl Pool {
         }
     }
 
-    /// Returns the voters whose cluster id the caller must request now. The caller then calls
-    /// [`Pool::end_verification`] for each.
+    /// Returns the discovered voters whose cluster id is not verified yet, and marks them as being verified. The caller must request their ids, and then call [`Pool::end_verification`] for each.
     pub(crate) fn claim_unverified(&self) -> Vec<String> {
         let mut state = self.lock();
         if !std::mem::take(&mut state.is_verification_due) {
@@ -203,8 +204,7 @@ impl Pool {
         addrs
     }
 
-    /// Drops the connection to `addr` unless it leads to this cluster. A member may take the
-    /// address later.
+    /// Ends the verification of `addr`, and drops its connection unless it belongs to this client's cluster. A real member may take over the address later, and then needs a new connection.
     pub(crate) fn end_verification(&self, addr: &str) {
         let mut state = self.lock();
         state.verifying.remove(addr);
@@ -213,7 +213,7 @@ impl Pool {
         }
     }
 
-    /// Stores the members that the server at `from` lists, unless it has another `cluster` or none has a valid address.
+    /// Stores the member list that the server at `from` has returned. Ignores the list if it comes from another `cluster`, or has no valid address.
     pub(crate) fn learn(
         &self,
         from: &str,
@@ -221,7 +221,7 @@ impl Pool {
         servers: &[Server],
         non_voters: &[Server],
     ) {
-        // A copy of a sole member advertises the address of its original, and has the same ids.
+        // Keep calling a sole member at the address where it responded. It may run on a copy of another server's data directory, and then has the same ids and advertises the original's address.
         let servers = match servers {
             [sole] if self.answers_at(sole, from) => {
                 &[Server { rpc_addr: from.to_owned(), ..sole.clone() }]
@@ -234,10 +234,12 @@ impl Pool {
         if servers.is_empty() || !self.options.discover {
             return;
         }
+
         let mut state = self.lock();
         if state.cluster.get_or_insert_with(|| cluster.to_owned()) != cluster {
             return;
         }
+
         state.asked_at = Some(Instant::now());
         state.is_verification_due = true;
         state.leader = servers.iter().find(|s| s.is_leader).map(|s| s.rpc_addr.clone());
@@ -247,7 +249,7 @@ impl Pool {
             .map(|server| server.rpc_addr.clone())
             .collect();
 
-        // A non-voter lists itself among the servers. Only a seed leads there, in whatever spelling.
+        // Detect whether the program was pointed at non-voters. A non-voter appears in `servers` only in its own response, and only a seed can have led to it. That test also works if the seed is spelled differently from the advertised address.
         let is_given =
             |server: &Server| self.seeds.contains(&server.rpc_addr) || servers.contains(&server);
         let has_voter_seed =
@@ -259,21 +261,21 @@ impl Pool {
         state.connections.retain(|addr, _| known.contains(addr));
     }
 
-    /// Returns false if another server than `member` is known to answer at `addr`, such as one that joins or leaves.
+    /// Returns false if the server at `addr` is known not to be `member`, for example because it is joining or leaving the cluster.
     fn answers_at(&self, member: &Server, addr: &str) -> bool {
         let state = self.lock();
         let found = state.connections.get(addr).and_then(Connection::lineage);
         found.is_none_or(|found| found.node_id.is_empty() || found.node_id == member.node_id)
     }
 
-    /// Notes that the connection to `addr` failed.
+    /// Records that the connection to `addr` has failed, so that the address is tried last for `COOL_DOWN`.
     pub(crate) fn cool(&self, addr: &str) {
         let mut state = self.lock();
         state.is_verification_due = true;
         state.cooling.insert(addr.to_owned(), Instant::now() + COOL_DOWN);
     }
 
-    /// Returns `true` to one caller per interval, which must then request the list of members.
+    /// Returns `true` if the member list is due for a refresh, which the caller must then make. Only one caller per interval gets `true`.
     pub(crate) fn claim_refresh(&self) -> bool {
         let mut state = self.lock();
         let now = Instant::now();
@@ -290,18 +292,19 @@ impl Pool {
 }
 
 impl State {
+    /// Returns the most preferred address that is a seed or verified. Avoids `failed` and the addresses that are cooling down, unless there is no other.
     fn best<'a>(&'a self, intent: Intent, failed: Option<&str>, seeds: &'a [String]) -> &'a String {
         let usable = || {
             self.candidates(intent, seeds)
                 .filter(|addr| seeds.contains(addr) || self.is_verified(addr))
         };
         let failures = |it: &&String| (failed == Some(it.as_str()), self.cooling.contains_key(*it));
-        // Among equals, the first has the preference.
+        // `find` and `min_by_key` both return the first of equal candidates, which keeps the order of preference.
         let best = usable().find(|addr| failures(addr) == (false, false));
         best.or_else(|| usable().min_by_key(failures)).expect("a pool has a seed")
     }
 
-    /// Returns whether the list of members is old.
+    /// Returns whether the member list is due for a refresh.
     fn is_stale(&self, now: Instant) -> bool {
         self.asked_at.is_none_or(|at| now >= at + MEMBERS_FRESH_FOR)
     }
@@ -314,8 +317,9 @@ impl State {
         self.cluster.is_some() && connection.cluster() == self.cluster.as_deref()
     }
 
-    /// Returns all addresses, the best first: for a write the leader, for a read the next follower.
-    /// The seeds come last, because all known members may have been replaced, unless they are non-voters.
+    /// Returns all addresses in order of preference: the leader first for a write, and the next follower for a read.
+    ///
+    /// The seeds come last, as a fallback in case all known members have been replaced. If the seeds are non-voters, they come before the followers, which may be far away.
     fn candidates<'a>(
         &'a self,
         intent: Intent,
@@ -331,7 +335,7 @@ impl State {
     }
 }
 
-/// Refuses `user:password@host`, and does not quote it. Most errors name their endpoint.
+/// Rejects an endpoint of the form `user:password@host`, without quoting it. Most other errors quote their endpoint, and would leak the password.
 fn refuse_user(endpoint: &str) -> Result<(), Error> {
     if endpoint.contains('@') {
         let message = "an endpoint has an @; write host:port, and give the user as credentials";
@@ -409,7 +413,7 @@ mod tests {
         assert_eq!(both, ["a:1", "c:1"]);
     }
 
-    /// Returns a pool whose seed leads to the node `a1`, and has listed only this member.
+    /// Returns a pool whose seed is the node `a1`, and whose member list has only the member `node_id`.
     fn pool_of_one(node_id: &str) -> Pool {
         let pool = Pool::new(vec!["seed:1".to_owned()], Options::default()).expect("valid");
         pool.connection("seed:1").expect("valid").assume_cluster("ours");

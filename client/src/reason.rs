@@ -1,7 +1,6 @@
-//! The reasons of servers that the client acts on. No other module compares a server's text.
+//! Recognizes the server errors that the client has to act on. No other module compares a server's error text.
 //!
-//! A reason code decides wherever there is one. etcd sends none, nor does a cancelled watch. There
-//! the whole text must be in [`REASONS`], so that a key or a name in a message decides nothing.
+//! If a status has a reason code (`ErrorInfo.reason`), the code decides. etcd sends no such code, and neither does a cancelled watch. In those cases the whole text must equal an entry of [`REASONS`], so that a key or a user name within a message cannot cause a false match.
 
 use tonic::{Code, Status};
 
@@ -24,8 +23,7 @@ pub(crate) enum Reason {
     UserEmpty,
 }
 
-/// Each reason with its code and its texts. etcd sends most of these texts, so they never change.
-/// Its older releases send those that begin with `auth:`, with the code `UNKNOWN`.
+/// Each reason with its code and its error texts. Most of the texts are etcd's, so they never change. Older releases of etcd send the texts that begin with `auth:`, with the gRPC code `UNKNOWN`.
 #[rustfmt::skip]
 const REASONS: &[(Reason, &str, &[&str])] = &[
     (Reason::AuthFailed,       "AUTH_FAILED",        &[
@@ -51,7 +49,7 @@ const REASONS: &[(Reason, &str, &[&str])] = &[
 impl Reason {
     /// Returns the reason with this code or, if `code` is empty, with this text.
     pub(crate) fn find(code: &str, text: &str) -> Option<Reason> {
-        // A cancelled watch has a status as Go prints it.
+        // The cancel reason of a watch is a gRPC status as Go formats it: `rpc error: code = X desc = TEXT`.
         let printed =
             text.strip_prefix("rpc error: code = ").and_then(|it| it.split_once(" desc = "));
         let text = printed.map_or(text, |(_, text)| text);
@@ -67,16 +65,15 @@ impl Reason {
         Reason::find(&Details::decode(status.details()).reason, status.message())
     }
 
-    /// Returns the message of an [`Error`](crate::Error) with this reason, whatever the server's wording.
+    /// Returns the canonical message for an [`Error`](crate::Error) with this reason, regardless of the server's wording.
     ///
-    /// A field for the reason would break programs that match `Error`, so the message carries it.
+    /// `Error` has no field for the reason, because adding one would break programs that match on it. Methods such as `is_compacted` recover the reason from this message instead.
     pub(crate) fn to_message(self, addr: &str) -> Option<String> {
         let (.., texts) = REASONS.iter().find(|(reason, ..)| *reason == self)?;
         Some(format!("{addr}: {}", texts.first()?))
     }
 
-    /// Reverses [`Reason::to_message`]. The message of a cancelled watch has no address, and a detail may follow a text
-    /// that has no colon.
+    /// Recovers the reason from a message of [`Reason::to_message`], which has the form `ADDR: TEXT`. Also accepts a bare `TEXT`, as from a cancelled watch, and `ADDR: TEXT: DETAIL` if the text has no colon.
     pub(crate) fn from_message(message: &str) -> Option<Reason> {
         let text = message.split_once(": ").map(|(_, text)| text);
         let before_detail = text.and_then(|text| Some(text.split_once(": ")?.0));
@@ -86,8 +83,7 @@ impl Reason {
             .find_map(|it| Reason::find("", it))
     }
 
-    /// Returns the code by which the client treats this reason, if the server's may be another. That depends on the
-    /// release of etcd, and `etcd grpc-proxy` makes each code `UNKNOWN`.
+    /// Returns the gRPC code that the client uses for this reason in place of the server's code, if that is unreliable. The server's code differs between releases of etcd, and `etcd grpc-proxy` replaces every code by `UNKNOWN`.
     pub(crate) fn code(self) -> Option<Code> {
         match self {
             _ if self.is_unauthenticated() => Some(Code::Unauthenticated),
@@ -98,7 +94,7 @@ impl Reason {
         }
     }
 
-    /// Returns whether the server refuses the caller's identity. Most of these come as `INVALID_ARGUMENT`.
+    /// Returns whether the server has rejected the caller's identity. Servers send most of these errors as `INVALID_ARGUMENT`, not as `UNAUTHENTICATED`.
     pub(crate) fn is_unauthenticated(self) -> bool {
         use Reason::{AuthFailed, InvalidAuthToken, OldAuthRevision, UserEmpty};
         matches!(self, AuthFailed | InvalidAuthToken | OldAuthRevision | UserEmpty)
@@ -106,7 +102,7 @@ impl Reason {
 }
 
 impl StatusResponse {
-    /// Returns whether the member knows no leader, and reaches no majority of the voters.
+    /// Returns whether the member has no leader, and cannot reach a majority of the voters.
     #[must_use]
     pub fn lacks_majority(&self) -> bool {
         self.unready_reason == "NO_MAJORITY"

@@ -1,4 +1,4 @@
-//! Builds the request of one try, and the gRPC clients that send it.
+//! Builds the request of one attempt of a call, and the gRPC clients that send it.
 
 use tokio::time::Instant;
 use tonic::Request;
@@ -11,14 +11,15 @@ use crate::transfer::Channel;
 /// The longest response that a server sends.
 pub(crate) const MAX_RESPONSE_BYTES: usize = i32::MAX as usize;
 
-/// The metadata with the token of a user, as in etcd.
+/// The gRPC metadata key for a user's auth token, as in etcd.
 const TOKEN_KEY: &str = "token";
 
-/// The parameters of one try.
+/// The parameters of one attempt of a call: the member, its connection, the deadline and the auth token.
 #[derive(Clone)]
 pub(crate) struct Try {
     pub(crate) addr: String,
     pub(crate) channel: Channel,
+    /// The member's cluster id. `None` if it is not known yet, and empty if the server does not report one, as with etcd.
     pub(crate) cluster: Option<String>,
     pub(crate) deadline: Instant,
     pub(crate) token: Option<AsciiMetadataValue>,
@@ -30,20 +31,20 @@ impl Try {
         self.cluster.as_ref().is_some_and(|id| !id.is_empty())
     }
 
-    /// Returns a request with a `grpc-timeout`, after which the client no longer waits.
+    /// Returns a request whose `grpc-timeout` is the time until the attempt's deadline.
     pub(crate) fn request<M>(&self, message: M) -> Request<M> {
         let mut request = self.stream_request(message);
         request.set_timeout(self.deadline.saturating_duration_since(Instant::now()));
         request
     }
 
-    /// Returns a request without a `grpc-timeout`, which would limit a whole stream.
+    /// Returns a request without a `grpc-timeout`. Streams need that, because the timeout would limit their whole lifetime.
     pub(crate) fn stream_request<M>(&self, message: M) -> Request<M> {
         with_token(message, self.token.clone())
     }
 }
 
-/// Returns a request as the user of `token`.
+/// Returns a request that carries the auth token, if there is one.
 pub(crate) fn with_token<M>(message: M, token: Option<AsciiMetadataValue>) -> Request<M> {
     let mut request = Request::new(message);
     if let Some(token) = token {
@@ -52,7 +53,7 @@ pub(crate) fn with_token<M>(message: M, token: Option<AsciiMetadataValue>) -> Re
     request
 }
 
-/// Returns a client of `api.KV`. A value that was written through etcd's API may exceed gRPC's default limit.
+/// Returns a client of `api.KV`. It raises gRPC's default limit on responses, which a value that was written through etcd's API may exceed.
 pub(crate) fn connect_api(channel: Channel) -> ApiClient<Channel> {
     ApiClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES)
 }

@@ -1,7 +1,6 @@
-//! Makes the calls for keys. The first try goes into a pipeline if one has room.
+//! Sends the calls that read or write keys. The first attempt goes through a pipeline (a shared gRPC stream) if one has capacity.
 //!
-//! All other tries are unary, so a proxy chooses a member for each. They also connect and log in, which leaves
-//! a pipelined call one clock reading, one visit to the pool and a small future.
+//! All other attempts are unary calls, so that a proxy can choose a member for each. Connecting and logging in also happen only on the unary path. That keeps the pipelined path cheap: one clock reading, one lock of the pool, and a small future.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -24,7 +23,7 @@ use crate::tries::FirstTry;
 pub(crate) trait KeyRequest: Message {
     type Response;
 
-    /// Returns false if the response may be large.
+    /// Returns whether the request may go through a pipeline. It may not if its response can be large.
     fn suits_pipeline(&self) -> bool;
     fn to_call(&self) -> Request;
     fn response(result: Response) -> Result<Self::Response, Status>;
@@ -32,7 +31,7 @@ pub(crate) trait KeyRequest: Message {
 }
 
 impl Client {
-    /// Makes a call as [`Client::call`] does.
+    /// Makes a call as [`Client::call`] does, but sends the first attempt through a pipeline if possible.
     pub(crate) async fn send<R: KeyRequest>(
         &self,
         intent: Intent,
@@ -45,6 +44,7 @@ impl Client {
             this.channel.transfer.set_request_bytes(bytes);
             request.send_unary(this)
         };
+
         let Some((pipelines, is_upkeep_due)) =
             suits.then(|| self.pool.choose_pipelines(intent, now)).flatten()
         else {
@@ -54,19 +54,21 @@ impl Client {
             self.verify_in_background();
             self.refresh_in_background();
         }
+
         let call = InFlight::new(pipelines);
         let failure = match self.try_pipeline(&call, intent, now, request, bytes).await {
             Some(Ok(response)) => return Ok(response),
             tried => tried.and_then(Result::err),
         };
+
+        // Continue with unary attempts. `failure` is `None` if the pipelined attempt does not count as one.
         let first = FirstTry { addr: call.pipelines.addr.clone(), failure };
         Box::pin(self.try_from(Some(first), intent, now + self.pool.options().timeout, unary)).await
     }
 
-    /// Makes a call of `api.KV`. Returns `None` if the cluster lacks that service, as etcd and its gRPC proxy do.
-    /// The call has then had no effect.
+    /// Makes a call of mökv's own service, `api.KV`. Returns `None` if the cluster lacks that service, as etcd and its gRPC proxy do. The call has then had no effect, and the caller falls back to etcd's API.
     ///
-    /// mökv serves etcd's API too, but with other limits and with etcd's error texts, which name no remedy.
+    /// mökv serves etcd's API too, but the client prefers `api.KV`: etcd's API has other limits, and its error texts do not say how to fix the problem.
     pub(crate) async fn send_native<R: KeyRequest>(
         &self,
         intent: Intent,
@@ -84,7 +86,7 @@ impl Client {
         }
     }
 
-    /// Makes one try in a pipeline. Returns `None` if it had no effect, and must be made as a unary call.
+    /// Makes one attempt through a pipeline. Returns `None` if the attempt had no effect, and must be repeated as a unary call.
     async fn try_pipeline<R: KeyRequest>(
         &self,
         call: &InFlight,
@@ -96,10 +98,11 @@ impl Client {
         let limit = self.try_limit(intent);
         let addr = &call.pipelines.addr;
         let session = match &self.login {
-            // The wait for another call's login must leave time for the try.
+            // Another call may be logging in. Wait only briefly for it, so that enough time remains for the attempt.
             Some(login) => Some(timeout_at(began + limit / 8, login.current()).await.ok()??),
             None => None,
         };
+
         let token = session.as_ref().and_then(|it| it.token.as_ref());
         let deadline = began + limit;
         let ticket = call.enqueue(token, began, deadline, bytes, || request.to_call())?;
@@ -109,9 +112,11 @@ impl Client {
             Some(Err(status)) => Failure::judge(addr, &status),
             None => Failure::timed_out(addr),
         };
+
         if failure.connection_lost {
             self.pool.cool(addr);
         }
+        // After a rejected token, fall back to a unary call, which logs in again.
         session.is_none_or(|it| !it.is_ended_by(&failure)).then_some(Err(failure))
     }
 }
@@ -135,10 +140,10 @@ macro_rules! calls {
                 Ok(response)
             }
 
-            async fn send_unary(&self, this: Try) -> Result<$response, Status> {
-                let request = this.request(self.clone());
-                // Each layer of the retries would copy this large future.
-                Ok(Box::pin($client(this.channel).$name(request)).await?.into_inner())
+            async fn send_unary(&self, attempt: Try) -> Result<$response, Status> {
+                let request = attempt.request(self.clone());
+                // Boxes this large future, which every layer of the retry code would otherwise copy.
+                Ok(Box::pin($client(attempt.channel).$name(request)).await?.into_inner())
             }
         }
     )+};
@@ -153,7 +158,7 @@ calls! {
     txn, Txn, connect_etcd: pb::TxnRequest => pb::TxnResponse, if names_single_keys;
 }
 
-/// Returns whether a call had no effect, because its response fits only a unary call.
+/// Returns whether the server has rejected a pipelined read because its response is too large. A unary call has no such limit.
 fn is_too_large(status: &Status) -> bool {
     Reason::of(status) == Some(Reason::RangeTooLarge)
 }

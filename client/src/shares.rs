@@ -1,4 +1,4 @@
-//! Calls for the shares of teams: the quotas of prefixes, and the users of leases. etcd has neither.
+//! Calls that show and limit what each team uses: the quotas of prefixes, and the user of each lease. etcd has neither.
 
 use std::collections::BTreeMap;
 
@@ -12,11 +12,10 @@ use crate::proto::v1::{
 };
 
 impl Client {
-    /// Returns the quotas that cover a key with `prefix`, in the order of their prefixes. A user gets those whose
-    /// keys it may all read.
+    /// Returns the quotas that cover any key with `prefix`, sorted by their prefixes. A user gets only the quotas all of whose keys it may read.
     ///
     /// # Errors
-    /// When no member answered in time.
+    /// When no member responded in time.
     pub async fn quotas(&self, prefix: impl AsRef<[u8]>) -> Result<Vec<BrowseQuota>, Error> {
         let request = QuotasRequest { prefix: Bytes::copy_from_slice(prefix.as_ref()) };
         self.call(Intent::Read, |this| {
@@ -26,8 +25,7 @@ impl Client {
         .await
     }
 
-    /// Limits the keys with a prefix, or changes that limit. Each key counts with its value and 128 further bytes.
-    /// Returns the bytes that they take now, which may exceed the quota.
+    /// Sets or changes the quota on the total size of the keys with `prefix`. Each key counts with its own length, its value and 128 bytes of overhead. Returns the current size of those keys, which may already exceed the quota.
     ///
     /// # Errors
     /// When the user lacks the role root.
@@ -47,7 +45,7 @@ impl Client {
         .await
     }
 
-    /// Lifts the quota of a prefix. Returns false if it had none.
+    /// Removes the quota of a prefix. Returns false if it had none.
     ///
     /// # Errors
     /// Those of [`Client::set_quota`], and [`Error::OutcomeUnknown`].
@@ -62,16 +60,16 @@ impl Client {
         .await
     }
 
-    /// Returns the user that has taken a lease, if it did so under access control. Only the role root learns it.
+    /// Returns the user who created a lease, if access control was on at that time. Only a caller with the role `root` gets the name.
     ///
     /// # Errors
-    /// When no member answered in time, or the user may not read all keys.
+    /// When no member responded in time, or the user may not read all keys.
     pub async fn lease_user(&self, id: i64) -> Result<Option<String>, Error> {
         let lease = self.page_of_leases(id, 1).await?.leases.pop();
         Ok(lease.filter(|lease| lease.id == id && !lease.user.is_empty()).map(|lease| lease.user))
     }
 
-    /// Returns the same for all leases that have a user, by their ids.
+    /// Returns the user of every lease that has one, by lease id. See [`Client::lease_user`].
     ///
     /// # Errors
     /// Those of [`Client::lease_user`].

@@ -13,17 +13,16 @@ use crate::tries::LONGEST_PAUSE;
 /// The copies of the data that a disk must hold: the log, the last snapshot and the next one.
 const DISK_COPIES: u64 = 3;
 
-/// The most pauses for a member that has just started, and has not measured its disk yet.
+/// The most retries while a member has just started, and has not measured its disk yet.
 const MAX_PAUSES: usize = 20;
 
-/// The size of a cluster's data, and the room for more.
+/// The size of a cluster's data, and the free space for more.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Space {
     /// The size that counts towards the quota.
     pub used_bytes: u64,
-    /// The free part of the quota, or the data that fits in the free memory and on the free disk of each member
-    /// of mökv if that is less. `None` for an etcd before 3.6, which does not tell its quota.
+    /// The bytes that can still be written: the unused part of the quota or, on mökv, the data that fits into the free memory and disk of every member, if that is less. `None` for an etcd before 3.6, which does not report its quota.
     pub free_bytes: Option<u64>,
 }
 
@@ -31,7 +30,7 @@ impl Client {
     /// Returns how full the cluster is.
     ///
     /// # Errors
-    /// When no member answered in time.
+    /// When no member responded in time.
     pub async fn space(&self) -> Result<Space, Error> {
         for _ in 0..MAX_PAUSES {
             match self.reported_space().await? {
@@ -42,11 +41,10 @@ impl Client {
         Ok(self.reported_space().await?.0)
     }
 
-    /// Returns the number of leases, as one member of mökv has them. Unlike [`Client::leases`], it is open
-    /// to every user, and its cost does not grow with that number.
+    /// Returns the number of leases, from the local state of one member. Unlike [`Client::leases`], it is open to every user, and its cost does not grow with the number of leases.
     ///
     /// # Errors
-    /// When no member answered in time, or the cluster is one of etcd.
+    /// When no member responded in time, or the cluster runs etcd.
     pub async fn lease_count(&self) -> Result<u64, Error> {
         self.call(Intent::Read, |this| async move {
             let request = this.request(OverviewRequest::default());
@@ -67,6 +65,7 @@ impl Client {
             let [used_bytes, quota] =
                 [status.db_size, status.db_size_quota].map(|it| it.max(0).cast_unsigned());
             let unused = (quota > 0).then(|| quota.saturating_sub(used_bytes));
+
             let request = this.request(OverviewRequest::default());
             let members = match AdminClient::new(this.channel).overview(request).await {
                 Err(status) if status.code() == Code::Unimplemented => Vec::new(),
@@ -81,11 +80,11 @@ impl Client {
     }
 }
 
-/// Returns the size of the further data that a member can hold.
+/// Returns how many more bytes of data a member can hold.
 fn free_bytes(report: &MemberReport) -> u64 {
     let memory_bytes = report.max_memory_bytes.saturating_sub(report.memory_bytes);
     match report.disk_bytes {
-        // The file system or the release does not report its size.
+        // The disk's size is unknown: the file system or an older release does not report it.
         0 => memory_bytes,
         _ => memory_bytes.min(report.free_disk_bytes / DISK_COPIES),
     }

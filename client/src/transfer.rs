@@ -1,11 +1,8 @@
-//! Tells a slow response from a silent member.
+//! Implements the idle timeout of a call, which distinguishes a slow response from an unresponsive member.
 //!
-//! A time limit on a whole response would fail every large one on a slow link, and each retry would start over.
-//! So each try gets a [`Channel`] of its own, which records when the bytes of its responses arrive. The limit of a
-//! try then counts only the time in which nothing has arrived.
+//! A timeout on the whole response would fail every large response on a slow link, and each retry would start over. So each attempt gets its own [`Channel`], which records when the bytes of its responses arrive. The attempt's timeout then counts only the time in which nothing has arrived.
 //!
-//! Other streams of the connection do not count. A member that is cut off from its cluster answers no read, but
-//! may still send the responses of a watch.
+//! Traffic on the connection's other streams does not reset the timeout. A member that is partitioned from its cluster serves no read, but may still send the responses of a watch.
 
 use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -19,45 +16,45 @@ use tonic::codegen::http::{Request, Response};
 use tonic::transport;
 use tower::Service;
 
-/// The size from which a request may need seconds on a slow link.
+/// A request of at least this size may need seconds on a slow link, so its timeout error suggests a longer timeout.
 const LARGE_REQUEST_BYTES: usize = 64 << 10;
 const REMEDY: &str = "on a slow link, raise the time limit (--timeout)";
 
-/// The time limits of one try.
+/// The timeouts of one attempt of a call.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TimeLimits {
-    /// The longest time in which nothing arrives.
+    /// The attempt fails if nothing arrives for this long.
     pub(crate) silence: Duration,
-    /// The end of the whole call, whatever arrives. The server is told this deadline.
+    /// The deadline of the whole call, which applies even while data is arriving. It is also sent to the server.
     pub(crate) deadline: Instant,
 }
 
 impl TimeLimits {
-    /// Returns the limits of a try that may be silent until `deadline`.
+    /// Returns timeouts that end the attempt only at `deadline`, with no shorter idle timeout.
     pub(crate) fn until(deadline: Instant) -> TimeLimits {
         TimeLimits { silence: deadline.saturating_duration_since(Instant::now()), deadline }
     }
 
-    /// Returns the time at which the try ends, unless something arrives after `since`.
+    /// Returns the time at which the attempt times out, if nothing arrives after `since`.
     pub(crate) fn end(&self, since: Instant) -> Instant {
         self.deadline.min(since + self.silence)
     }
 }
 
-/// The progress of the requests of one try. Clones share it.
+/// Records when the responses of one attempt last delivered data. Clones share the record.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Transfer(Arc<Mutex<Progress>>);
 
 #[derive(Debug, Default)]
 struct Progress {
     last_arrival: Option<Instant>,
-    /// The body of a response has begun, and has not ended.
+    /// True if the body of a response has begun, and has not ended.
     is_receiving: bool,
     request_bytes: usize,
 }
 
 impl Transfer {
-    /// Waits for `future`. Returns `None` once one of the limits is reached.
+    /// Waits for `future`. Returns `None` once one of the timeouts expires.
     pub(crate) async fn within<F: Future>(
         &self,
         limits: TimeLimits,
@@ -87,6 +84,7 @@ impl Transfer {
                 return Some(output);
             }
 
+            // The timer has expired. If data has arrived since it was set, extend it from the last arrival.
             let later_end = end_after(self.lock().last_arrival?);
             if later_end <= end {
                 return None;
@@ -100,8 +98,7 @@ impl Transfer {
         self.lock().request_bytes = bytes;
     }
 
-    /// Returns the cause and the remedy of a timeout, if the size of a message may have caused it. A response that has
-    /// paused for `silence` no longer counts as arriving.
+    /// Returns an error message with advice, if a large request or response may have caused a timeout. A response counts as still arriving only if its last bytes came within `silence`.
     pub(crate) fn explain_timeout(&self, addr: &str, silence: Duration) -> Option<String> {
         let progress = self.lock();
         let is_recent = progress.last_arrival.is_some_and(|arrival| arrival.elapsed() < silence);
@@ -125,7 +122,7 @@ impl Transfer {
     }
 }
 
-/// A connection as one try uses it. Clones record their responses in the same [`Transfer`].
+/// A gRPC channel for one attempt, which records the arrival of response data. Clones record in the same [`Transfer`].
 #[derive(Clone, Debug)]
 pub(crate) struct Channel {
     connection: transport::Channel,
@@ -137,7 +134,7 @@ impl Channel {
         Channel { connection, transfer: Transfer::default() }
     }
 
-    /// Returns a channel on the same connection, whose responses do not count for this one.
+    /// Returns a channel on the same connection with its own record, so that its responses do not reset this channel's idle timeout.
     pub(crate) fn separate(&self) -> Channel {
         Channel::new(self.connection.clone())
     }
@@ -157,7 +154,7 @@ impl Service<Request<tonic::body::Body>> for Channel {
     }
 }
 
-/// The future or the body of a response, which records each arrival.
+/// Wraps the future or the body of a response, and records each arrival of data.
 #[derive(Debug)]
 pub(crate) struct Recorded<T> {
     inner: T,

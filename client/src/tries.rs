@@ -18,48 +18,46 @@ use crate::proto::api::kv_client::KvClient;
 use crate::request::Try;
 use crate::transfer::{Channel, TimeLimits};
 
-/// The pause before the second try of a call. It doubles with each try.
+/// The delay before the first retry of a call. It doubles with each retry.
 const FIRST_PAUSE: Duration = Duration::from_millis(5);
-/// The longest pause between two tries. An election takes a few hundred milliseconds, and a client
-/// should notice its end soon.
+/// The longest delay between two attempts. It is short, so that the client soon notices the end of an election, which takes a few hundred milliseconds.
 pub(crate) const LONGEST_PAUSE: Duration = Duration::from_millis(100);
-/// The time limit of a request for the members during another call.
+/// The timeout for refreshing the member list between two attempts of a call.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// The most logins of one try. Each change of users or roles outdates a JWT, and scripts make several.
+/// The most logins within one attempt. Each change of users or roles invalidates all JWTs, and a script can make several such changes in a row.
 pub(crate) const MAX_LOGINS: u32 = 8;
 
-/// The first try of a call, if that differs from its other tries.
+/// The first attempt of a call, if the caller has already chosen its member or has already made it.
 pub(crate) struct FirstTry {
     pub(crate) addr: String,
-    /// `None` if the try is still to be made, as a unary call.
+    /// The failure of the attempt, or `None` if it is still to be made, as a unary call.
     pub(crate) failure: Option<Failure>,
 }
 
-/// The origin of an address.
+/// Who chose the address of an attempt. That determines whether the server's cluster id is checked.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Target {
-    /// The caller named it, whatever its cluster is.
+    /// The caller named the address, so the server may belong to any cluster.
     Named,
-    /// The pool chose it.
+    /// The pool chose the address, so the server must belong to this client's cluster.
     Chosen,
 }
 
 impl Client {
-    /// Makes a call. Refreshes the list of members in the background if it is old.
+    /// Makes a call with retries. Afterwards, refreshes the member list in the background if it is old.
     pub(crate) async fn call<T, F, Fut>(&self, intent: Intent, send: F) -> Result<T, Error>
     where
         F: Fn(Try) -> Fut,
         Fut: Future<Output = Result<T, tonic::Status>>,
     {
         let result = self.try_until_answered(intent, send).await;
-        // An earlier refresh would race with the first call for the choice of the cluster.
+        // Refresh only after the call. The first response binds the client to a cluster, and an earlier refresh would race with the first call for that choice.
         self.refresh_in_background();
         result
     }
 
-    /// Tries `send` on one member after the other until it succeeds, may not be retried, or times
-    /// out.
+    /// Runs `send` on one member after another, until it succeeds, fails in a way that must not be retried, or times out.
     pub(crate) async fn try_until_answered<T, F, Fut>(
         &self,
         intent: Intent,
@@ -72,7 +70,7 @@ impl Client {
         self.try_from(None, intent, Instant::now() + self.pool.options().timeout, send).await
     }
 
-    /// Does the same for a call that may have chosen its first member, or failed there.
+    /// Runs the retry loop of a call until `deadline`. `first` is set if the first attempt already has a member, or has already failed.
     pub(crate) async fn try_from<T, F, Fut>(
         &self,
         mut first: Option<FirstTry>,
@@ -89,6 +87,7 @@ impl Client {
         let mut pause = FIRST_PAUSE;
         let mut failed_at = None::<String>;
         let mut previous = None;
+
         loop {
             self.verify_in_background();
             let FirstTry { addr, failure } = first.take().unwrap_or_else(|| FirstTry {
@@ -103,21 +102,24 @@ impl Client {
                 Ok(answer) => return Ok(answer),
                 Err(failure) => failure.after(previous),
             };
+
             let remaining = deadline.saturating_duration_since(Instant::now());
             if !failure.allows_retry(intent) || remaining <= pause {
                 return Err(failure.into_error(intent));
             }
 
-            // The member may have been slow, and the others may be as slow.
+            // The member may only have been slow, and the others may be just as slow, so double the idle timeout.
             if failure.is_timeout() {
                 limits.silence = (limits.silence * 2).min(options.timeout);
             }
+
             tokio::time::sleep(pause).await;
             pause = (pause * 2).min(LONGEST_PAUSE);
             if options.discover {
                 Box::pin(self.refresh(Some(&addr), remaining.min(REFRESH_TIMEOUT))).await;
             }
-            // A try without time would replace the cause with a timeout.
+
+            // Stop if almost no time is left. Another attempt would only time out, and hide the real cause.
             if Instant::now() + pause >= deadline {
                 return Err(failure.into_error(intent));
             }
@@ -126,7 +128,7 @@ impl Client {
         }
     }
 
-    /// Makes the first try of a read, at `addr`. If it fails, [`Client::try_from`] can continue with another request.
+    /// Makes the first attempt of a read, at `addr`. If it fails, [`Client::try_from`] can continue the call with a different request.
     pub(crate) async fn try_first<T, F, Fut>(
         &self,
         addr: String,
@@ -141,18 +143,18 @@ impl Client {
         let limits = TimeLimits { silence: self.try_limit(Intent::Read), deadline };
         let tried = self.try_as_user(&addr, Target::Chosen, limits, send).await?;
 
-        // The member may accept the other request, even if it has rejected this one.
+        // Drop a failure that is not retriable, so that the call continues: the member may accept the different request.
         let retriable = |failure: Failure| failure.allows_retry(Intent::Read).then_some(failure);
         Ok(tried.map_err(|failure| FirstTry { addr, failure: retriable(failure) }))
     }
 
-    /// Returns the time for which the first try of a call may be silent.
+    /// Returns the idle timeout for the first attempt of a call. A write gets the whole timeout, because it cannot be retried after a timeout.
     pub(crate) fn try_limit(&self, intent: Intent) -> Duration {
         let Options { timeout, try_timeout, .. } = *self.pool.options();
         if intent == Intent::Write { timeout } else { try_timeout.min(timeout) }
     }
 
-    /// Calls one given member, once.
+    /// Makes a single attempt at `endpoint`, without retries and without a check of its cluster id.
     pub(crate) async fn call_one<T, F, Fut>(
         &self,
         endpoint: &str,
@@ -168,7 +170,7 @@ impl Client {
         tried.await?.map_err(|failure| failure.into_error(intent))
     }
 
-    /// Makes one try of a read at an address of the pool, if a member of this cluster answers there.
+    /// Makes a single attempt of a read at an address of the pool. Fails if the server there belongs to another cluster.
     pub(crate) async fn try_at<T, F, Fut>(
         &self,
         addr: &str,
@@ -183,8 +185,9 @@ impl Client {
         tried.await?.map_err(|failure| failure.into_error(Intent::Read))
     }
 
-    /// Makes one try, and another whenever the member refuses the token. Logins
-    /// count only towards the deadline. The outer error means that `addr` is not a valid address.
+    /// Makes one attempt with the user's token. If the member rejects the token, logs in again and repeats the attempt.
+    ///
+    /// The time for logins counts towards the deadline, but not towards the idle timeout. The outer error means that `addr` is not a valid address.
     async fn try_as_user<T, F, Fut>(
         &self,
         addr: &str,
@@ -208,6 +211,7 @@ impl Client {
                 }
                 None => None,
             };
+
             let token = session.as_ref().and_then(|session| session.token.clone());
             let as_user = |this| send(Try { token: token.clone(), ..this });
             match (self.try_once(addr, target, limits, as_user).await?, session) {
@@ -223,7 +227,7 @@ impl Client {
         }
     }
 
-    /// Returns a session other than the `ended` one. Logs in at `addr` if needed.
+    /// Returns a login session other than `ended`, the one whose token was rejected. Logs in at `addr` if needed.
     async fn session(
         &self,
         login: &Login,
@@ -232,12 +236,13 @@ impl Client {
         target: Target,
         deadline: Instant,
     ) -> Result<Arc<Session>, Failure> {
-        // Only the transfer of a page may take longer than the timeout.
+        // The deadline of a page request can be later than the timeout, but a login must not take that long.
         let deadline = deadline.min(Instant::now() + self.pool.options().timeout);
-        // The box keeps this rare step out of the future of every call.
+
+        // Boxes this rare step, so that it does not enlarge the future of every call.
         let log_in = || {
             Box::pin(async {
-                // A password hash is slow by design. Half of the time is left for other members.
+                // Hashing a password is slow by design, so the login gets half of the remaining time. The other half is left for other members.
                 let remaining = deadline.saturating_duration_since(Instant::now());
                 let budget = (remaining / 2).max(self.pool.options().try_timeout).min(remaining);
                 let limits = TimeLimits::until(Instant::now() + budget);
@@ -246,11 +251,12 @@ impl Client {
                 answer.unwrap_or_else(|error| Err(Failure::invalid(&error)))
             })
         };
+
         let session = timeout_at(deadline, login.session(ended, log_in)).await;
         session.unwrap_or_else(|_elapsed| Err(Failure::timed_out(addr)))
     }
 
-    /// Makes one try. The outer error means that `addr` is not a valid address.
+    /// Makes one attempt, after connecting and checking the cluster id if needed. The outer error means that `addr` is not a valid address.
     async fn try_once<T, F, Fut>(
         &self,
         addr: &str,
@@ -281,9 +287,10 @@ impl Client {
                 deadline: limits.deadline,
                 token: None,
             };
+
             let failure = match transfer.within(limits, send(this)).await {
                 Some(Ok(answer)) => return Ok(Ok(answer)),
-                // The pool makes a new connection.
+                // The connection had closed before the request was sent. Repeat on the new connection that the pool creates.
                 Some(Err(status)) if connection.is_closed() && never_sent(&status) => continue,
                 Some(Err(status)) if !is_expiry(&status, limits.deadline) => {
                     Failure::judge(addr, &status)
@@ -295,13 +302,14 @@ impl Client {
                 _ => failure,
             };
         };
+
         if failure.connection_lost {
             self.pool.cool(addr);
         }
         Ok(Err(failure))
     }
 
-    /// Opens a connection and learns its cluster id, unless that is known.
+    /// Opens the connection and requests its cluster id, unless the id is already known.
     async fn identify(
         &self,
         addr: &str,
@@ -312,14 +320,14 @@ impl Client {
             return Ok(());
         }
         let has_tls = self.pool.options().tls.is_some();
-        // The box keeps this rare step out of the future of every call.
+        // Boxes this rare step, so that it does not enlarge the future of every call.
         match timeout_at(limits.end(Instant::now()), Box::pin(connection.identify())).await {
             Ok(answer) => answer.map_err(|status| Failure::cannot_connect(addr, &status, has_tls)),
             Err(_elapsed) => Err(Failure::timed_out(addr).not_done()),
         }
     }
 
-    /// Requests the cluster id at a learned address. After a failure, the pool does not choose it.
+    /// Requests the cluster id at a discovered address. If that fails, the address stays unverified, and the pool does not choose it.
     pub(crate) async fn verify(&self, addr: &str) {
         if let Ok(connection) = self.pool.connection(addr) {
             self.cluster_at(addr, connection).await;
@@ -334,7 +342,7 @@ impl Client {
         connection.lineage().cloned()
     }
 
-    /// Requests the cluster id at all known addresses anew: a restore may have replaced the cluster.
+    /// Requests the cluster id at all known addresses on new connections, to find out whether a restore has replaced the cluster.
     fn survey_in_background(&self) {
         let Some(addrs) = self.pool.claim_survey() else { return };
         let ask = |addr: String| {
@@ -356,7 +364,7 @@ impl Client {
         });
     }
 
-    /// Verifies the learned addresses that are due, each in a task of its own.
+    /// Checks the cluster id of each discovered address that needs it, each in its own task.
     pub(crate) fn verify_in_background(&self) -> Vec<JoinHandle<()>> {
         let spawn = |addr: String| {
             let client = self.clone();
@@ -368,7 +376,7 @@ impl Client {
         self.pool.claim_unverified().into_iter().map(spawn).collect()
     }
 
-    /// Calls `GetServers`, and stores the members in the pool. The result has the unconfirmed ones among `servers`.
+    /// Calls `GetServers`, and stores the members in the pool. In the result, `servers` also includes the `unconfirmed` members, which have no address.
     pub(crate) async fn learn_members(
         &self,
         this: Try,
@@ -390,7 +398,7 @@ impl Client {
         let _ = self.try_once(&addr, Target::Chosen, limits, |this| self.learn_members(this)).await;
     }
 
-    /// Keeps the list of members current for a stream, which may outlast all of them. Never returns.
+    /// Refreshes the member list periodically. A long-lived stream needs that, because all members may be replaced while it runs. Never returns.
     pub(crate) async fn keep_members_current(&self) {
         loop {
             tokio::time::sleep(MEMBERS_FRESH_FOR).await;
@@ -409,8 +417,7 @@ impl Client {
     }
 }
 
-/// Returns whether the transport has cancelled a request at its deadline. Both tonic and servers have a timer for
-/// that, which races with the client's.
+/// Returns whether `status` is a cancellation caused by the request's deadline, which counts as a timeout. tonic and the server each have a timer for that deadline, and either can fire before the client's own.
 fn is_expiry(status: &tonic::Status, deadline: Instant) -> bool {
     status.code() == tonic::Code::Cancelled && Instant::now() >= deadline
 }

@@ -1,4 +1,4 @@
-//! Changes a key by a function of its value, with a comparison instead of a lock.
+//! Atomic read-modify-write of one key, by compare-and-swap with retries instead of a lock.
 
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
@@ -13,17 +13,16 @@ use crate::proto::etcdserverpb::{
 };
 use crate::proto::mvccpb::KeyValue;
 
-/// The factor by which the limit of the pauses grows, from the duration of a try.
+/// The factor by which the backoff grows. It starts from the duration of one attempt.
 const BACKOFF_FACTOR: u32 = 4;
-/// The longest pause between two tries.
+/// The longest pause between two attempts.
 const MAX_BACKOFF: Duration = Duration::from_millis(500);
 
 impl Client {
-    /// Replaces the value of a key by the result of `change`, atomically. `None` stands for no value, in
-    /// the argument and in both results. The key keeps its lease, and an equal value is not written.
+    /// Atomically replaces the value of a key by the result of `change`. `None` means that the key does not exist: in the argument of `change`, in its result, and in the result of this call. The key keeps its lease. An unchanged value is not written.
     ///
     /// If another client writes the key meanwhile, `change` runs again with the new value. After repeated
-    /// conflicts, the call pauses for a random and growing time.
+    /// conflicts, the call backs off for a random and growing time.
     ///
     /// ```no_run
     /// # async fn example(client: mokv_client::Client) -> Result<(), mokv_client::Error> {
@@ -33,7 +32,7 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// [`Error::DeadlineExceeded`] when every try within [`Options::timeout`](crate::Options::timeout) met
+    /// [`Error::DeadlineExceeded`] when every attempt within [`Options::timeout`](crate::Options::timeout) met
     /// a conflict; [`Error::OutcomeUnknown`] when the last result may have been written.
     pub async fn update<V: Into<Bytes>>(
         &self,
@@ -57,12 +56,14 @@ impl Client {
         let mut old = self.range(RangeRequest::new(key)).await?.kvs.pop();
         let mut conflicts = 0;
         let mut backoff = Duration::ZERO;
+
         loop {
             let new: Option<Bytes> = change(old.as_ref().map(|old| &old.value[..]))?.map(V::into);
             let revision = old.as_ref().map_or(0, KeyValue::revision);
             if new.as_ref() == old.as_ref().map(|old| &old.value) {
                 return Ok(new.map(|value| Value { value, revision }));
             }
+
             let write: RequestOp = match new.clone() {
                 Some(value) => {
                     PutRequest { ignore_lease: old.is_some(), ..PutRequest::new(key, value) }.into()
@@ -78,12 +79,14 @@ impl Client {
             if response.succeeded {
                 return Ok(new.map(|value| Value { value, revision: response.revision() }));
             }
+
             if Instant::now() >= deadline {
                 let message = format!("other clients kept writing {}", key.escape_ascii());
                 return Err(Error::DeadlineExceeded { message }.into());
             }
+
             conflicts += 1;
-            // Every other retry is immediate, or a client that updates without a pause would always win.
+            // Every second retry is immediate, with the value from the failed transaction. If all retries backed off, a client that updates without pauses would always win.
             old = if conflicts % 2 == 1 {
                 response.pairs().next().cloned()
             } else {
@@ -108,7 +111,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_update_that_keeps_losing_backs_off() {
-        // An empty response to a transaction is a conflict.
+        // The fake server's empty response has `succeeded: false`, which the client treats as a conflict.
         let addr = fake::serve(|call| async move {
             match call.uri().path().starts_with("/etcdserverpb.KV/") {
                 true => fake::unary(call, |()| ()).await,

@@ -1,19 +1,14 @@
-//! Watches that move to another member when theirs fails.
+//! Watches that resume on another member when their member fails.
 //!
-//! A task reads the stream, and knows the first revision that it has not seen. A stream that starts
-//! there has no gap. A large revision arrives in [`parts`], and the task drops those that a new stream repeats.
+//! A background task reads the watch stream, and tracks the first revision that it has not received completely. After a failure, it starts a new stream at that revision, so there is no gap. A large revision arrives in [`parts`], and the task drops the events that the new stream repeats.
 //!
-//! A member that is frozen, cut off or unable to apply its log sends nothing, like one whose keys do
-//! not change. So the task probes a quiet member with a linearizable read. It also asks for the
-//! watch's progress, or it would later resume from a compacted revision. A proxy sends the probes to
-//! any member, so the task also leaves a stream that reports no progress while other members answer.
+//! A member that is frozen, partitioned or unable to apply its log sends nothing, just like a healthy member whose watched keys do not change. So the task probes a quiet member with a linearizable read. It also requests a progress notification, or a quiet watch would later resume from a revision that has been compacted. A proxy can route the probes to any member, so the task also abandons a stream that reports no progress while other members respond to the probes.
 //!
-//! A stream whose token has ended fails its probe, or is cancelled. The next one logs in again.
+//! If the auth token of a stream expires, its probe fails or the server cancels it. The next stream logs in again.
 //!
-//! Old releases of etcd can skip events. [`release`] lists their bugs, and the remedy for each.
+//! Old releases of etcd can skip events. [`release`] lists their bugs, and the workaround for each.
 //!
-//! A compaction ends a watch. The task of a history reports it and waits, and [`History::next_kept`] tells it
-//! where to continue.
+//! A compaction of events that a watch still needs ends that watch. For a [`History`], the task instead reports the compaction and waits until [`History::next_kept`] sends the revision at which to continue.
 
 #[cfg(test)]
 mod etcd_tests;
@@ -51,10 +46,10 @@ use parts::{Overlap, Part};
 use release::Release;
 use session::{Ending, PATIENCE, Session};
 
-/// A message from the task of a watch.
+/// A message from the background task of a watch to its [`Watch`] handle.
 enum Batch {
     Part(Part),
-    /// The keys have no further change up to this revision.
+    /// The watched keys have no more changes up to this revision.
     Progress(u64),
     Paused(Pause),
     /// The end of a [`History`].
@@ -63,28 +58,24 @@ enum Batch {
 
 type Sender = mpsc::Sender<Result<Batch, WatchError>>;
 
-/// A compaction at which the task of a [`History`] waits.
+/// A compaction that has overtaken a [`History`]. Its task waits until the caller chooses where to continue.
 #[derive(Debug)]
 struct Pause {
     /// The first revision at which a watch can start.
     revision: u64,
-    /// Takes the start of the next stream.
+    /// Sends the task the start revision of its next stream.
     resume: oneshot::Sender<u64>,
 }
 
 /// The changes of a range of keys. Dropping it ends the watch.
 ///
-/// If its member fails, the watch resumes on another, without a gap or a duplicate. A member can also hang, or be
-/// cut off, while its connection stays open. So after two seconds without a response, the watch makes a linearizable
-/// read there, and leaves if that exceeds [`Options::keepalive_timeout`](crate::Options::keepalive_timeout).
+/// If its member fails, the watch resumes on another member, without a gap or a duplicate. A member can also hang, or be partitioned, while its connection stays open. So after two seconds without a response, the watch makes a linearizable read on that member, and moves to another one if the read takes longer than [`Options::keepalive_timeout`](crate::Options::keepalive_timeout).
 ///
-/// A cluster that is rolled back to a copy of its data keeps its id. The watch notices that by the revision and the
-/// last changes that it has seen, and ends with [`WatchError::Compacted`]. It can miss a copy that has already passed
-/// that revision.
+/// A cluster that is rolled back to a copy of its data keeps its id. The watch detects the rollback by comparing the cluster's revision and history with the last changes that it has received, and ends with [`WatchError::Compacted`]. It can miss a rollback if new writes have already passed the last revision that it received.
 #[derive(Debug)]
 pub struct Watch {
     batches: mpsc::Receiver<Result<Batch, WatchError>>,
-    /// The events that wait for the rest of their last revision.
+    /// The events that are held back until the rest of their last revision has arrived.
     gathered: Vec<Event>,
     pause: Option<Pause>,
     progress: Option<u64>,
@@ -96,23 +87,23 @@ pub struct History {
     watch: Watch,
     revision: u64,
     client: Client,
-    /// A key that the user may read.
+    /// The first key of the watched range. `next_kept` reads it to test for a compaction, because the user is known to have permission for it.
     key: Bytes,
 }
 
-/// A step of a [`History`] that continues after compactions.
+/// One result of [`History::next_kept`]: either events, or a gap that a compaction has left.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Past {
     /// The next events, which may end within a revision.
     Events(Vec<Event>),
-    /// Events were compacted, perhaps also the rest of the last returned revision.
+    /// Some events were compacted and are skipped. They may include the rest of the last returned revision.
     Compacted {
         /// The oldest revision that can be read. The events continue after it.
         base: u64,
     },
 }
 
-/// The reason why a watch has no next events.
+/// The reason why a watch could not return its next events.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum WatchError {
@@ -120,14 +111,13 @@ pub enum WatchError {
     /// continues, and misses nothing.
     #[error(transparent)]
     Interrupted(Error),
-    /// The watch has ended, because its next events were compacted, or the cluster has gone back to a
-    /// backup or a copy of its data.
+    /// The watch has ended, because its next events were compacted, or the cluster was rolled back to a backup or a copy of its data.
     #[error("the changes before revision {revision} were compacted; read the keys again")]
     Compacted {
         /// The first revision at which a watch can start: the compacted one, or the next.
         revision: u64,
     },
-    /// The watch has ended, because a member refused it.
+    /// The watch has ended, because a member rejected it.
     #[error(transparent)]
     Refused(Error),
 }
@@ -145,7 +135,7 @@ impl Client {
         self.watch_after(Lineage::default(), request).await
     }
 
-    /// Does the same for a caller that has already read from the cluster.
+    /// Starts a watch for a caller that has already read from the cluster. `lineage` describes what it has read, so that the watch can detect a rollback since then.
     async fn watch_after(
         &self,
         lineage: Lineage,
@@ -167,16 +157,16 @@ impl Client {
         self.watch(WatchCreateRequest::new(Keys::prefix(prefix))).await
     }
 
-    /// Reads the changes from the request's `start_revision` up to now. They include every write that was
-    /// acknowledged before the call. Without a start, they begin at the oldest kept revision, whose deletes a
-    /// compaction may have dropped.
+    /// Reads the past changes from the request's `start_revision` up to now. They include every write that was acknowledged before the call. If `start_revision` is 0, they begin at the oldest retained revision, whose delete events a compaction may have dropped.
     ///
     /// # Errors
     /// Those of [`Client::watch`]. On etcd before 3.4.31 and 3.5.13, the history of more than one key needs
     /// a user who may read all keys. So does any history behind `etcd grpc-proxy`, except that of one key with a value.
     pub async fn history(&self, mut request: WatchCreateRequest) -> Result<History, Error> {
         let seeks_oldest = request.start_revision == 0;
-        request.start_revision += i64::from(seeks_oldest);
+        if seeks_oldest {
+            request.start_revision = 1;
+        }
         let reader = Reader { last: Some(i64::MAX), seeks_oldest, ..Reader::new(self, request) };
         let stream = reader.open().await?;
         let last = stream.header.revision;
@@ -190,7 +180,7 @@ impl Watch {
     /// Waits for the events of one or more whole revisions. Cancelling the call loses none.
     ///
     /// # Errors
-    /// Call it again after [`WatchError::Interrupted`]. The other errors repeat.
+    /// After [`WatchError::Interrupted`], call it again. Any other error is final, and every later call returns it too.
     pub async fn next(&mut self) -> Result<Vec<Event>, WatchError> {
         loop {
             let Some(part) = self.receive().await? else { return Ok(Vec::new()) };
@@ -205,14 +195,14 @@ impl Watch {
         }
     }
 
-    /// Waits for the next events, which may end within a revision. Each event still comes once and in order,
-    /// also if a member fails. Use this for a revision of any size, such as the delete of a large prefix:
-    /// [`next`](Watch::next) holds all its events in memory. Cancelling the call loses none.
+    /// Waits for the next events, which may end in the middle of a revision. Each event is still delivered once and in order, even if a member fails. Cancelling the call loses no event.
+    ///
+    /// Use this if a revision can be very large, such as the delete of a large prefix. [`next`](Watch::next) would hold all events of that revision in memory.
     ///
     /// etcd sends such a revision as one message, which stays in memory until its last part is returned.
     ///
     /// # Errors
-    /// Those of [`Watch::next`]. After one that ends the watch, the last revision may be incomplete.
+    /// Those of [`Watch::next`]. After an error that ends the watch, the last revision may be incomplete.
     pub async fn next_part(&mut self) -> Result<Vec<Event>, WatchError> {
         while self.gathered.is_empty() {
             let Some(part) = self.receive().await? else { break };
@@ -221,17 +211,15 @@ impl Watch {
         Ok(std::mem::take(&mut self.gathered))
     }
 
-    /// Returns a revision up to which the keys have had no change since the last returned events, if a member has
-    /// reported one. Members do that every few seconds while a call waits for events. Another watch can start
-    /// after it, also when the revisions of the last events are compacted.
+    /// Returns a revision up to which the watched keys have not changed since the last returned events, if a member has reported one. Members report it every few seconds while a call waits for events. A new watch can start after this revision, even if the revisions of the last events have been compacted.
     ///
-    /// etcd before 3.4.25 and 3.5.8 reports one only every ten minutes by default. Behind `etcd grpc-proxy`, there may be none.
+    /// By default, etcd before 3.4.25 and 3.5.8 reports progress only every ten minutes. Behind `etcd grpc-proxy`, there may be no reports.
     #[must_use]
     pub fn progress(&self) -> Option<u64> {
         self.progress.filter(|_| self.gathered.is_empty())
     }
 
-    /// Returns `None` at the end of a [`History`].
+    /// Waits for the next events from the background task. Returns `None` at the end of a [`History`].
     async fn receive(&mut self) -> Result<Option<Part>, WatchError> {
         loop {
             if let Some(Pause { revision, .. }) = self.pause {
@@ -253,7 +241,7 @@ impl Watch {
         }
     }
 
-    /// Returns the events one by one. The stream goes on after [`WatchError::Interrupted`], and ends after
+    /// Returns the events one by one. The stream continues after [`WatchError::Interrupted`], and ends after
     /// any other error.
     pub fn into_stream(
         self,
@@ -287,19 +275,17 @@ impl History {
         Ok(Some(self.watch.next_part().await?).filter(|events| !events.is_empty()))
     }
 
-    /// Does the same, but reports a compaction and continues after it. To learn how far back the history
-    /// reaches, start it at revision 1.
+    /// Returns the next events as [`History::next_part`] does, but reports a compaction as [`Past::Compacted`] and continues after it. To find out how far back the retained history reaches, start it at revision 1.
     ///
     /// # Errors
-    /// Those of [`Watch::next_part`]. [`WatchError::Compacted`] only says that the cluster has gone back.
+    /// Those of [`Watch::next_part`]. Here, [`WatchError::Compacted`] always means that the cluster was rolled back.
     pub async fn next_kept(&mut self) -> Result<Option<Past>, WatchError> {
         let next = self.next_part().await;
         let Some(Pause { revision, .. }) = self.watch.pause else {
             return Ok(next?.map(Past::Events));
         };
 
-        // A member names the compacted revision, whose events may lack deletes. If mökv has no event of that
-        // revision, it names the next one, whose events are whole. Only a read tells the two apart.
+        // A member normally reports the compacted revision itself, whose events may lack deletes. If mökv has no event left of that revision, it reports the next one, whose events are complete. A read at `revision - 1` distinguishes the two cases: it succeeds only in the second.
         let before = RangeRequest::new(self.key.clone()).at_revision(revision - 1).count_only();
         let base = match self.client.range(before).await {
             Ok(_) => revision - 1,
@@ -321,17 +307,18 @@ impl History {
     }
 }
 
+/// The background task of a watch. It reads one stream after another, and forwards their events.
 struct Reader {
     client: Client,
-    /// Starts at the first revision that was not seen to its end.
+    /// The request for the next stream. Its `start_revision` is the first revision that was not received completely.
     request: WatchCreateRequest,
     overlap: Overlap,
-    /// The last revision of a [`History`].
+    /// The revision at which a [`History`] ends, or `None` for an ordinary watch.
     last: Option<i64>,
-    /// A history without a start has had no event yet, so a compaction only moves its start.
+    /// True if this is a history without a start revision that has had no event yet. A compaction then just moves its start forward, and is not reported.
     seeks_oldest: bool,
     lineage: Lineage,
-    /// See [`PATIENCE`].
+    /// The current limit on probes without progress. It starts at [`PATIENCE`].
     patience: u32,
 }
 
@@ -358,6 +345,7 @@ impl Reader {
                 () = sender.closed() => {}
                 () = client.keep_members_current() => {}
                 end = self.run(stream, &sender) => {
+                    // Repeat the final result for every later call, until the handle is dropped.
                     while sender.send(end.clone().map(|()| Batch::End)).await.is_ok() {}
                 }
             }
@@ -365,6 +353,7 @@ impl Reader {
         Watch { batches, gathered: Vec::new(), pause: None, progress: None }
     }
 
+    /// Opens a stream at the current start revision on any member, and checks that the cluster was not rolled back.
     async fn open(&self) -> Result<Session, Error> {
         let open = |member: Try| async move {
             let (header, release) =
@@ -388,13 +377,12 @@ impl Reader {
         self.client.call(Intent::Read, open).await
     }
 
-    /// Returns whether a stream must start one revision early. The member then refuses the stream if the first
-    /// needed revision is the compacted one, instead of omitting its deletes.
+    /// Returns whether a stream must start one revision early, to work around a bug of old etcd releases. They silently omit the deletes of a watch that starts exactly at the compacted revision. With the earlier start, they report the compaction instead.
     fn needs_revision_before(&self, release: Release) -> bool {
         release.omits_compacted_deletes() && !self.seeks_oldest
     }
 
-    /// Passes on the events of one stream after another. Succeeds at the end of a history.
+    /// Forwards the events of one stream after another. Returns `Ok` at the end of a history, and the final error otherwise.
     async fn run(&mut self, mut stream: Session, sender: &Sender) -> Result<(), WatchError> {
         let cluster = stream.header.cluster_id;
         while stream.header.cluster_id == cluster && !stream.has_gone_back {
@@ -409,6 +397,7 @@ impl Reader {
             if self.is_complete() {
                 return Ok(());
             }
+
             stream = loop {
                 sleep(std::mem::replace(&mut delay, LONGEST_PAUSE)).await;
                 match self.open().await {
@@ -420,10 +409,12 @@ impl Reader {
                 }
             };
         }
+
+        // The cluster was replaced or rolled back, so the caller has to read the keys again, as after a compaction.
         Err(WatchError::Compacted { revision: stream.header.revision.cast_unsigned() + 1 })
     }
 
-    /// Moves the start of a history behind a compaction, once the caller has asked for that.
+    /// Moves the start of a history past a compaction. Waits for the caller to choose the new start, unless the history starts at the oldest revision anyway.
     async fn pass_compaction(&mut self, revision: u64, sender: &Sender) -> Result<(), WatchError> {
         let revision = revision.max(self.request.start_revision.cast_unsigned() + 1);
         let start = if self.seeks_oldest {
@@ -441,13 +432,13 @@ impl Reader {
         self.last.is_some_and(|last| self.request.start_revision > last)
     }
 
-    /// Passes on events until the member fails, or a history is complete.
+    /// Forwards the events of one stream, until its member fails or a history is complete.
     async fn read(&mut self, mut stream: Session, sender: &Sender) -> Result<(), WatchError> {
         let limit = self.client.pool.options().keepalive_timeout;
         let is_unfiltered = matches!(stream.ending, Ending::LastEvent);
-        if is_unfiltered {
-            // Revision 1 has no event.
-            self.request.start_revision += i64::from(self.request.start_revision == 1);
+        // Revision 1 has no event, so a history that waits for an event of each revision starts at 2.
+        if is_unfiltered && self.request.start_revision == 1 {
+            self.request.start_revision = 2;
         }
         self.overlap.restart(self.request.start_revision.cast_unsigned());
 
@@ -467,7 +458,9 @@ impl Reader {
                 break;
             };
             self.patience = PATIENCE;
+
             if response.compact_revision > 0 {
+                // If the stream started one revision early, the next watch will too, so report one revision later.
                 let first = response.compact_revision
                     + i64::from(self.needs_revision_before(stream.release));
                 let least = if is_unfiltered { self.request.start_revision + 1 } else { 0 };
@@ -475,7 +468,7 @@ impl Reader {
             }
             if response.canceled {
                 let refusal = refusal(&response.cancel_reason);
-                // The next stream logs in again, or reports that the right is gone.
+                // Open a new stream, which logs in again, or reports that the user has lost the permission.
                 if matches!(refusal.code(), Code::Unauthenticated | Code::PermissionDenied) {
                     return Ok(());
                 }
@@ -504,7 +497,7 @@ impl Reader {
         Ok(())
     }
 
-    /// Moves the start behind a response, and returns the new events that the caller has asked for.
+    /// Advances the start revision past `response`, and returns its events that the caller has asked for and not received yet.
     fn advance(
         &mut self,
         response: WatchResponse,
@@ -515,12 +508,15 @@ impl Reader {
         let progress = header.unwrap_or_default().revision;
         let has_events = !events.is_empty();
         let seen = match events.last() {
-            // The stream has started early.
+            // These events precede the requested start, because the stream was started early as a workaround for etcd.
             Some(last) if last.revision().cast_signed() < start => return Ok(None),
-            Some(last) => last.revision().cast_signed() - i64::from(fragment),
+            // A fragment leaves its last revision incomplete.
+            Some(last) if fragment => last.revision().cast_signed() - 1,
+            Some(last) => last.revision().cast_signed(),
             None if is_unfiltered || fragment || progress < start => return Ok(None),
             None => progress,
         };
+
         let wanted = start..=self.last.unwrap_or(i64::MAX);
         events.retain(|event| wanted.contains(&event.revision().cast_signed()));
         if is_unfiltered {
@@ -542,19 +538,19 @@ impl Reader {
             }
         }
 
-        // A part without new events may still end a revision.
+        // Return the part even if all its events were filtered out, because it may complete a revision whose first events are buffered.
         Ok(has_events.then_some(part))
     }
 }
 
-/// Succeeds once the member has applied all that is committed.
+/// Makes a linearizable read on `member`, and returns its header. Success shows that the member reaches a quorum and has applied all committed entries.
 async fn probe(member: &Try, key: Bytes) -> Result<ResponseHeader, Status> {
     let request = RangeRequest::new(key).count_only();
     let mut client = connect_etcd(member.channel.clone());
     Ok(client.range(member.stream_request(request)).await?.into_inner().header.unwrap_or_default())
 }
 
-/// Returns the status that the reason for a cancelled watch stands for.
+/// Converts the `cancel_reason` of a watch response to a gRPC status.
 fn refusal(text: &str) -> Status {
     match Reason::find("", text) {
         Some(Reason::PermissionDenied) => Status::permission_denied(text),

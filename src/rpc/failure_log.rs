@@ -1,11 +1,11 @@
-//! Limits the log lines about failures that repeat, or that anyone can cause.
+//! Rate-limits the log lines about failures that repeat, or that anyone on the network can cause.
 
 use std::time::{Duration, Instant};
 
-/// The most causes that are logged in one interval. A further one waits until an earlier one expires.
+/// The most distinct causes that are logged in one interval. Any other cause is suppressed until an earlier one expires.
 const MAX_CAUSES: usize = 8;
 
-/// Selects the failures to log: the first of each cause, then one of that cause in each interval.
+/// Decides which failures to log: each cause when it first occurs, and then at most once per interval.
 #[derive(Debug)]
 pub(crate) struct FailureLog {
     interval: Duration,
@@ -25,7 +25,7 @@ impl FailureLog {
         FailureLog { interval, recent: Vec::new(), suppressed: 0 }
     }
 
-    /// Returns true if a failure for `cause` at `now` should be logged.
+    /// Records a failure with this `cause`, and returns true if it should be logged.
     pub(crate) fn is_news(&mut self, cause: &str, now: Instant) -> bool {
         self.recent.retain(|(_, logged_at)| now.duration_since(*logged_at) < self.interval);
 
@@ -39,7 +39,7 @@ impl FailureLog {
         true
     }
 
-    /// Returns the number of failures that were no news since the last call.
+    /// Returns the number of failures that were suppressed since the last call.
     pub(crate) fn take_suppressed(&mut self) -> u64 {
         std::mem::take(&mut self.suppressed)
     }

@@ -1,8 +1,6 @@
-//! Keeps the ports of a server open at each address of its name, while those addresses change.
+//! Keeps a server listening on every address to which its host name resolves, while those addresses change.
 //!
-//! A port is bound at one address from the start, and a failure there stops the server. Its further addresses
-//! come and go with DNS and the network. A failure at one of those is logged and tried again, because the
-//! server is still reachable.
+//! Each port is bound at one address at startup, and a failure there stops the server. The extra addresses come and go with DNS and the network. A failure to bind one of those is only logged and retried, because the server is still reachable at the first address.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -19,34 +17,33 @@ use tokio_util::sync::CancellationToken;
 
 use super::failure_log::FailureLog;
 
-/// The addresses at which a server listens for its name. Clones share them, also between threads.
+/// The addresses to which the server's host name resolves, and on which it listens. Clones share them, also across threads.
 ///
-/// The list is empty if the settings give the addresses of the listeners.
+/// The list is empty if the settings specify the listen addresses explicitly.
 #[derive(Clone, Debug, Default)]
 pub struct HostAddresses(Arc<Mutex<Published>>);
 
 #[derive(Clone, Debug, Default)]
 struct Published {
     ips: Vec<IpAddr>,
-    /// Cancelled by the next publication.
+    /// Cancelled when a newer list is published, which wakes the listeners.
     is_outdated: CancellationToken,
 }
 
 impl HostAddresses {
-    /// Replaces the addresses. Even if they are the same, the ports try again those that have failed.
+    /// Replaces the addresses. Even if they are unchanged, each port then retries the addresses that it failed to bind.
     pub(crate) fn publish(&self, ips: Vec<IpAddr>) {
         let next = Published { ips, is_outdated: CancellationToken::new() };
         let previous = std::mem::replace(&mut *self.lock(), next);
         previous.is_outdated.cancel();
     }
 
-    /// Returns the present addresses.
+    /// Returns the current addresses.
     pub(crate) fn current(&self) -> Vec<IpAddr> {
         self.lock().ips.clone()
     }
 
-    /// Serves the port of `first` at all other addresses, until the future is dropped. `open` binds one
-    /// address, and returns the future that owns and serves the socket. It runs on any executor.
+    /// Serves the port of `first` at all other published addresses, until the future is dropped. `open` binds one address, and returns a future that owns and serves the socket. This function works on any executor.
     pub(crate) async fn serve_further<F: Future<Output = ()>>(
         self,
         first: SocketAddr,
@@ -55,7 +52,7 @@ impl HostAddresses {
         self.serve_further_if(first, |_| true, open).await;
     }
 
-    /// Does the same at those addresses that pass `is_wanted`.
+    /// Works as `serve_further` does, but only on the addresses for which `is_wanted` returns true.
     pub(crate) async fn serve_further_if<F: Future<Output = ()>>(
         self,
         first: SocketAddr,
@@ -80,7 +77,7 @@ impl HostAddresses {
                 }
             }
 
-            // These are no tasks of their own, so that a cancelled caller has closed all sockets.
+            // The sockets are polled here instead of in spawned tasks, so that dropping this future closes all of them immediately.
             let serve_all = poll_fn(|cx| {
                 serving.retain(|_, socket| socket.as_mut().poll(cx).is_pending());
                 Poll::Pending

@@ -1,12 +1,12 @@
 //! Runs name lookups, which block for seconds when the name servers are down.
 //!
-//! Each lookup has its own thread. On the few threads for the disk, lookups would delay writes.
+//! Each lookup gets its own thread. On the small thread pool for disk I/O, blocked lookups would delay writes.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tokio::sync::oneshot;
 
-/// The most lookups at a time: one for each peer and some for the seeds.
+/// The most concurrent lookups: enough for one per peer, and some for the seeds.
 const MAX_LOOKUPS: usize = 64;
 
 static RUNNING: AtomicUsize = AtomicUsize::new(0);
@@ -16,6 +16,7 @@ struct Place(&'static AtomicUsize);
 
 impl Place {
     fn take(running: &'static AtomicUsize) -> Option<Place> {
+        // The permit is created first, so that its `Drop` undoes the increment if the limit is reached.
         let place = Place(running);
         (running.fetch_add(1, Ordering::Relaxed) < MAX_LOOKUPS).then_some(place)
     }
@@ -27,7 +28,7 @@ impl Drop for Place {
     }
 }
 
-/// Runs `lookup` on its own thread. Returns `None` if too many run or no thread can be started.
+/// Runs `lookup` on its own thread. Returns `None` if too many lookups are running, or no thread can be started.
 pub(crate) async fn on_a_thread<T: Send + 'static>(
     lookup: impl FnOnce() -> T + Send + 'static,
 ) -> Option<T> {
@@ -36,7 +37,7 @@ pub(crate) async fn on_a_thread<T: Send + 'static>(
     let run = move || {
         let found = lookup();
         drop(place);
-        // The receiver may have been dropped.
+        // The send fails if the caller has stopped waiting, which is harmless.
         let _ = sender.send(found);
     };
     std::thread::Builder::new().name("mokv-lookup".to_owned()).spawn(run).ok()?;

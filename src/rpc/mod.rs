@@ -6,8 +6,7 @@
 //!         stream   a socket, with or without tls
 //! ```
 //!
-//! This module calls the server only through three traits, [`client::Backend`], [`client::Observer`]
-//! and [`peer::PeerEvents`], and makes no decisions of the store.
+//! This module calls the rest of the server only through three traits: [`client::Backend`], [`client::Observer`] and [`peer::PeerEvents`]. It only transports messages, and never decides what a call means for the store.
 
 pub mod client;
 pub(crate) mod failure_log;

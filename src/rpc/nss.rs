@@ -1,11 +1,8 @@
 //! Resolves names in a statically linked program, without the system's NSS modules.
 //!
-//! glibc loads the modules that `/etc/nsswitch.conf` names. They bring a second C library into a
-//! static program, and some crash it. So glibc is restricted to `files` and `dns`, which are built
-//! in since 2.34, and this file answers for `myhostname`: the host name and `localhost`.
+//! glibc loads the NSS modules that `/etc/nsswitch.conf` lists. They bring a second C library into a static program, and some of them crash it. So glibc is restricted to `files` and `dns`, which are built in since 2.34. This file replaces the module `myhostname`, which resolves the machine's host name and `localhost`.
 //!
-//! In static builds, build.rs makes the linker redirect `getaddrinfo` to this file. That covers the
-//! lookups of all crates. Names that only another module knows, such as mDNS, are not found.
+//! In static builds, build.rs makes the linker redirect `getaddrinfo` to this file, which covers the lookups of all crates. Names that need any other module, such as mDNS, do not resolve.
 #![allow(unsafe_code, reason = "the wrapped function belongs to a C library")]
 
 use std::ffi::{CStr, CString, c_char, c_int};
@@ -33,7 +30,7 @@ unsafe extern "C" {
     ) -> c_int;
 }
 
-/// The sources that the system asks before DNS.
+/// Which sources `/etc/nsswitch.conf` lists before DNS: `files` (`/etc/hosts`) and `myhostname`.
 #[derive(Debug, PartialEq, Eq)]
 struct Order {
     files: bool,
@@ -45,7 +42,7 @@ impl Order {
         let hosts = lines(nsswitch).filter_map(|line| line.strip_prefix("hosts:")).last();
         let services = hosts.unwrap_or("files").split([' ', '\t', '[', ']']);
         let early: Vec<&str> = services.take_while(|service| *service != "dns").collect();
-        // systemd-resolved has both sources, and asks them before DNS.
+        // `resolve` is systemd-resolved, which consults both sources before DNS.
         let is_early = |service| early.contains(&service) || early.contains(&"resolve");
         Order { files: is_early("files"), own_names: is_early("myhostname") }
     }
@@ -60,9 +57,9 @@ pub fn use_built_in_services() {
 #[allow(dead_code, reason = "only static builds call it")]
 fn restrict() {
     let hosts = if ORDER.files { c"files dns" } else { c"dns files" };
-    // Without `HOME`, the standard library looks the user up.
+    // `passwd` is restricted too, because the standard library looks up the user's home directory if `HOME` is unset.
     for (database, services) in [(c"hosts", hosts), (c"passwd", c"files")] {
-        // SAFETY: both are C strings, and no other thread looks a name up.
+        // SAFETY: both arguments are C strings, and no other thread is making a lookup.
         let status = unsafe { __nss_configure_lookup(database.as_ptr(), services.as_ptr()) };
         assert_eq!(status, 0, "glibc knows the database {database:?}");
     }
@@ -81,20 +78,22 @@ unsafe extern "C" fn __wrap_getaddrinfo(
     hints: *const addrinfo,
     found: *mut *mut addrinfo,
 ) -> c_int {
-    // SAFETY: a name is a C string.
+    // SAFETY: the caller guarantees that a non-null `name` is a C string.
     let text = (!name.is_null()).then(|| unsafe { CStr::from_ptr(name) }.to_string_lossy());
     let text = text.unwrap_or_default();
     let own = own_addresses(&text, &rustix::system::uname().nodename().to_string_lossy());
+
     let mut status = EAI_NONAME;
-    // A name server that is down must not delay a name that the system knows without it.
+    // Skip glibc for one of this machine's own names, if the system resolves those before DNS and `/etc/hosts` does not override it. Otherwise a name server that is down would delay the lookup.
     if own.is_empty() || !ORDER.own_names || is_listed(&text, &read("/etc/hosts")) {
-        // SAFETY: the arguments are the caller's.
+        // SAFETY: the arguments are passed on unchanged, and the caller guarantees that they are valid.
         status = unsafe { __real_getaddrinfo(name, service, hints, found) };
         if status == 0 {
             return 0;
         }
     }
-    // glibc allocates each item, and `freeaddrinfo` frees them one by one, so lists can be joined.
+
+    // Build the result by concatenating glibc's lists for each own address. That is allowed because glibc allocates each item separately, and `freeaddrinfo` frees them one by one.
     let mut end = found;
     for ip in own {
         let ip = CString::new(ip.to_string()).expect("an address has no NUL");
@@ -135,7 +134,7 @@ pub(crate) fn interface_addresses() -> Vec<IpAddr> {
     addresses
 }
 
-/// Returns the address of an interface, if another machine could dial it without a scope.
+/// Returns the address of an interface, if another machine could dial it without an IPv6 scope id.
 fn reachable(interface: InterfaceAddress) -> Option<IpAddr> {
     let address = interface.address.filter(|_| interface.flags.contains(InterfaceFlags::IFF_UP))?;
     let v4 = address.as_sockaddr_in().map(|it| it.ip().into());

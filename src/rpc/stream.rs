@@ -1,8 +1,6 @@
-//! A connection with or without TLS.
+//! A socket with or without TLS, for both client and peer connections.
 //!
-//! The TLS handshake needs no call of its own: the first reads and writes perform it.
-//!
-//! So the limits and timeouts for silent and hostile connections cover the handshake too.
+//! The TLS handshake is not a separate step: the first reads and writes perform it. So the callers' limits and timeouts for idle and hostile connections cover the handshake too.
 
 use std::io::{self, ErrorKind, IoSlice, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr};
@@ -21,16 +19,16 @@ use crate::runtime::Socket;
 /// The first byte of a TLS connection. No plaintext protocol of this server begins with it.
 pub(super) const TLS_HANDSHAKE: u8 = 0x16;
 
-/// The most bytes that one read takes from the socket while rustls finds no data in them.
+/// The most bytes that one read takes from the socket without getting any application data from rustls. After that it yields, so that a stream of empty TLS records cannot monopolize the executor.
 const MAX_DATALESS_BYTES: usize = 16 << 10;
 
-/// The most bytes of a hello that are read at once. One with a post-quantum key share has about 1,500.
+/// The buffer size for reading a TLS ClientHello. A hello with a post-quantum key share has about 1,500 bytes.
 const HELLO_READ_BYTES: usize = 4 << 10;
 
-/// The most bytes that are read at once from a connection that this end has closed.
+/// The most bytes that one read discards from a connection that this end has closed.
 const MAX_DROPPED_BYTES: usize = 4 << 10;
 
-/// The use of TLS on one listener.
+/// Whether a listener requires, forbids or allows TLS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scheme {
     /// The other end must use TLS.
@@ -41,26 +39,26 @@ pub enum Scheme {
     Either,
 }
 
-/// A connection, which is closed when it is dropped.
+/// A connection with or without TLS, which is closed when it is dropped.
 pub(crate) struct Stream {
     socket: Socket,
     encryption: Encryption,
-    /// The bytes that the socket has received.
+    /// The total number of bytes read from the socket, including TLS overhead.
     received_bytes: usize,
 }
 
 enum Encryption {
     Plaintext,
     Tls(Box<Connection>),
-    /// The first byte from the client decides. Until then, writes wait.
+    /// The listener accepts both TLS and plaintext, and the client's first byte decides which. Writes wait until then.
     Undecided(Arc<AcceptConfigs>),
-    /// The hello of the client is incomplete. Until then, writes wait.
+    /// The ClientHello has not fully arrived. Writes wait until it has.
     Hello(Box<Acceptor>, Arc<AcceptConfigs>),
-    /// Closed by this end. What rustls has not read yet is dropped.
+    /// This end has closed the connection. Bytes that rustls has not processed yet are discarded.
     Closed,
 }
 
-/// Lets rustls read and write the socket.
+/// Adapts the asynchronous socket to the `Read` and `Write` traits that rustls needs. `Pending` becomes `WouldBlock`.
 struct TlsIo<'a, 'b> {
     socket: &'a mut Socket,
     cx: &'a mut Context<'b>,
@@ -76,7 +74,7 @@ impl Stream {
         Stream::new(socket, Encryption::Tls(Box::new(tls)))
     }
 
-    /// Returns the stream of an end that has connected to a listener with `scheme`.
+    /// Wraps a socket that a listener with `scheme` has accepted.
     pub(super) fn accepted(socket: Socket, scheme: Scheme, tls: Option<&Tls>) -> Stream {
         let accept = || tls.expect("a listener with TLS has certificates").accept();
         let encryption = match scheme {
@@ -95,24 +93,23 @@ impl Stream {
         &self.socket
     }
 
-    /// Returns the number of bytes that the socket has received, which cost time even without data.
+    /// Returns the number of bytes read from the socket. That includes TLS records without application data, which cost CPU time too.
     pub(super) fn received_bytes(&self) -> usize {
         self.received_bytes
     }
 
-    /// Returns whether the connection uses TLS. Valid after the first read.
+    /// Returns whether the connection uses TLS. The result is valid only after the first read.
     pub(super) fn is_encrypted(&self) -> bool {
         matches!(self.encryption, Encryption::Tls(_) | Encryption::Hello(..))
     }
 
-    /// Returns the certificate of the other end, if it has shown one.
+    /// Returns the certificate of the other end, if it has presented one.
     pub(super) fn certificate(&self) -> Option<&CertificateDer<'static>> {
         let Encryption::Tls(tls) = &self.encryption else { return None };
         tls.peer_certificates()?.first()
     }
 
-    /// Reads into `out`. Returns 0 if the other end has closed the connection. An attacker may have
-    /// cut it off, so the caller must know the length of what it expects.
+    /// Reads into `out`. Returns 0 if the other end has closed the connection, even without TLS's `close_notify`. An attacker can therefore truncate the stream, so the caller must check that it got a complete message.
     pub(crate) fn poll_read(
         &mut self,
         cx: &mut Context<'_>,
@@ -129,7 +126,7 @@ impl Stream {
             self.receive_hello(cx, &out[..read])?;
         }
 
-        // rustls limits the length of a hello, and so the turns of this loop.
+        // rustls limits the length of a ClientHello, which bounds the iterations of this loop.
         while let Encryption::Hello(..) = self.encryption {
             let mut received = [0; HELLO_READ_BYTES];
             let read = ready!(Pin::new(&mut self.socket).poll_read(cx, &mut received))?;
@@ -154,7 +151,7 @@ impl Stream {
         }
     }
 
-    /// Passes bytes of the client's hello to rustls, and any that follow it.
+    /// Passes received bytes of the ClientHello to rustls. Once the hello is complete, creates the TLS connection, and passes it the remaining bytes.
     fn receive_hello(&mut self, cx: &mut Context<'_>, mut received: &[u8]) -> io::Result<()> {
         let mut io = TlsIo { socket: &mut self.socket, cx, received_bytes: 0 };
         while let Encryption::Hello(acceptor, configs) = &mut self.encryption
@@ -165,7 +162,7 @@ impl Stream {
                 None => {}
                 Some(Ok(tls)) => self.encryption = Encryption::Tls(Box::new(tls)),
                 Some(Err((error, mut alert))) => {
-                    // The other end may have gone already.
+                    // Ignore a failure to send the alert: the other end may have disconnected already.
                     let _ = alert.write_all(&mut io);
                     return Err(explained(error));
                 }
@@ -181,7 +178,7 @@ impl Stream {
         Ok(())
     }
 
-    /// Writes some of `bytes`, at least one unless there are none.
+    /// Writes a prefix of `bytes`, which has at least one byte unless `bytes` is empty.
     pub(crate) fn poll_write(
         &mut self,
         cx: &mut Context<'_>,
@@ -190,7 +187,7 @@ impl Stream {
         self.poll_write_vectored(cx, &[IoSlice::new(bytes)])
     }
 
-    /// Does the same for the bytes of several parts.
+    /// Writes a prefix of the concatenated `parts`, which has at least one byte unless all are empty.
     pub(super) fn poll_write_vectored(
         &mut self,
         cx: &mut Context<'_>,
@@ -204,6 +201,7 @@ impl Stream {
             Encryption::Closed => return Poll::Ready(Err(ErrorKind::BrokenPipe.into())),
             Encryption::Tls(tls) => tls,
         };
+
         let mut io = TlsIo { socket: &mut self.socket, cx, received_bytes: 0 };
         loop {
             let written = tls.writer().write_vectored(parts)?;
@@ -211,7 +209,7 @@ impl Stream {
             if written > 0 || parts.iter().all(|part| part.is_empty()) {
                 return Poll::Ready(Ok(written));
             }
-            // The buffer is full. During the handshake, only a read makes room.
+            // rustls's buffer is full. During the handshake it drains only after a read, so retrying here would spin.
             if flushed.is_pending() || tls.is_handshaking() {
                 return Poll::Pending;
             }
@@ -231,12 +229,12 @@ impl Stream {
         }
     }
 
-    /// Returns true if written bytes wait for the socket.
+    /// Returns true if rustls has encrypted bytes that the socket has not accepted yet.
     pub(super) fn has_unsent(&self) -> bool {
         matches!(&self.encryption, Encryption::Tls(tls) if tls.wants_write())
     }
 
-    /// Closes the connection in this direction. Ready when all written bytes are sent.
+    /// Shuts down the sending direction. Ready once all written bytes are sent.
     pub(super) fn poll_close(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if let Encryption::Tls(tls) = &mut self.encryption {
             tls.send_close_notify();
@@ -245,11 +243,10 @@ impl Stream {
         Pin::new(&mut self.socket).poll_close(cx)
     }
 
-    /// Closes this direction of the connection, and waits until the other end closes the other one. If
-    /// this end closed both while it receives data, the other one could lose what it was sent last.
+    /// Shuts down the sending direction, and discards incoming data until the other end closes too. Closing a socket that still receives data resets the connection, and the other end could then lose the last response.
     pub(super) fn poll_linger(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if !matches!(self.encryption, Encryption::Closed) {
-            // An error ends the connection as well.
+            // Ignore an error: it means that the connection has ended, which the read below detects.
             let _ = self.poll_close(cx);
             self.encryption = Encryption::Closed;
         }
@@ -257,7 +254,7 @@ impl Stream {
         if !matches!(dropped, Ok(1..)) {
             return Poll::Ready(());
         }
-        // Other tasks run before the next read.
+        // Yield before the next read, so that a peer that keeps sending cannot starve other tasks.
         cx.waker().wake_by_ref();
         Poll::Pending
     }
@@ -277,8 +274,7 @@ impl Stream {
     }
 }
 
-/// Returns the address by which the other end of a connection is told apart from others. All
-/// addresses of an IPv6 network /64 count as one, and so do all Unix sockets.
+/// Returns the address that identifies the other end of a connection, for limits per client. All addresses of an IPv6 /64 network count as one, and so do all Unix sockets.
 pub(super) fn origin_of(remote: Option<SocketAddr>) -> IpAddr {
     match remote.map_or(Ipv4Addr::UNSPECIFIED.into(), |addr| addr.ip().to_canonical()) {
         IpAddr::V4(addr) => addr.into(),
@@ -304,12 +300,12 @@ fn read_data(tls: &mut Connection, io: &mut TlsIo<'_, '_>, out: &mut [u8]) -> io
     loop {
         match tls.reader().read(out) {
             Err(error) if error.kind() == ErrorKind::WouldBlock => {}
-            // Many programs close a connection without the alert for that.
+            // Treat this as a normal close: many programs close the socket without sending `close_notify`.
             Err(error) if error.kind() == ErrorKind::UnexpectedEof => return Ok(0),
             read => return read,
         }
         if io.received_bytes >= MAX_DATALESS_BYTES {
-            // Other tasks run first, because the other end could send such records for ever.
+            // Yield to other tasks, because the other end could send TLS records without data forever.
             io.cx.waker().wake_by_ref();
             return Err(ErrorKind::WouldBlock.into());
         }
@@ -321,15 +317,15 @@ fn read_data(tls: &mut Connection, io: &mut TlsIo<'_, '_>, out: &mut [u8]) -> io
     }
 }
 
-/// Decrypts what was received. Tells the other end if it is invalid.
+/// Makes rustls process the received records. If they are invalid, sends the alert to the other end.
 fn process(tls: &mut Connection, io: &mut TlsIo<'_, '_>) -> io::Result<()> {
     let Err(error) = tls.process_new_packets() else { return Ok(()) };
-    // The other end may have gone already.
+    // Ignore a failure to send the alert: the other end may have disconnected already.
     let _ = flush(tls, io);
     Err(explained(error))
 }
 
-/// Returns an error with its remedy. A refused certificate has the kind `PermissionDenied`.
+/// Converts a TLS error to an I/O error whose message says how to fix it. A rejected certificate gets the kind `PermissionDenied`.
 fn explained(error: rustls::Error) -> io::Error {
     match error {
         rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType) => {
@@ -357,7 +353,7 @@ impl Write for TlsIo<'_, '_> {
         self.write_vectored(&[IoSlice::new(bytes)])
     }
 
-    /// rustls passes each of its records as a part, so that one system call sends all.
+    /// rustls passes each TLS record as one slice, so a single system call sends all of them.
     fn write_vectored(&mut self, parts: &[IoSlice<'_>]) -> io::Result<usize> {
         match Pin::new(&mut *self.socket).poll_write_vectored(self.cx, parts) {
             Poll::Ready(written) => written,

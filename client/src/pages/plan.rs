@@ -1,12 +1,8 @@
-//! Chooses the keys that each page asks for, so that a range costs a server little more than one read of it.
+//! Chooses the key range and the limit of each page, so that a paginated read costs the server little more than a single read of the whole range.
 //!
-//! etcd visits every key up to the end of a request to count it, whatever the limit. Pages that all end
-//! with the range would cost it the square of their number. So a page on etcd ends with a *window*.
+//! To fill in the response's `count`, etcd visits every key up to the end of the requested range, regardless of the limit. If every page ran to the end of the whole range, the total cost would be quadratic in the number of pages. So on etcd, a page requests only a *window*: a sub-range that ends earlier.
 //!
-//! The later keys are unknown, so the windows follow the shape of the earlier ones. Think of all keys as a
-//! binary trie. The first and the last key of a page lie in a smallest subtree, and the next page asks only
-//! for the rest of that. Each subtree is the smallest of one page at most, so a key is counted about once for
-//! each branch above it. A wrong guess costs one more request, and never misses a key.
+//! The keys ahead are unknown, so the windows are guessed from the keys that were already read. Think of all keys as a binary trie. The first and the last key of a page lie in a smallest common subtree, and the next page requests only the rest of that subtree. Each subtree is the smallest one of at most one page, so a key is counted about once for each branch above it. A wrong guess costs one more request, but never skips a key.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -14,57 +10,56 @@ use std::time::Duration;
 
 use crate::adaptive::AdaptiveLimit;
 
-/// The keys of the smallest page. One of them may repeat the last key of the page before.
+/// The number of keys in the smallest page. It is two because the first key may repeat the last key of the previous page.
 pub(super) const MIN_PAGE_KEYS: usize = 2;
-/// The keys of the first page, whose values may have any size.
+/// The number of keys in the first page. It is small because the size of the values is not known yet.
 const FIRST_PAGE_KEYS: usize = 4;
-/// The keys of the second page of small values. The largest values would still fit into one response.
+/// A page of this many keys fits into one response even if all values have the maximum size. If the values of the first page are small, the second page has this many keys.
 pub(super) const SAFE_PAGE_KEYS: usize = 128;
-/// The size above which a page of more keys is refused, and read in smaller ones.
+/// The size limit of a response with more than `SAFE_PAGE_KEYS` keys. The client aborts a larger response, and reads its keys in smaller pages.
 pub(super) const MAX_PAGE_BYTES: usize = 16 << 20;
-/// The keys up to which further pages double.
+/// The largest number of keys in a page. Pages double in size until they reach it.
 const MAX_PAGE_KEYS: usize = 8192;
 /// The intended size of a page, on the slowest and on the fastest link.
 const PAGE_BYTES: RangeInclusive<usize> = 32 << 10..=2 << 20;
 /// The longest key that mökv accepts, also as the start of a range.
 const MAX_KEY_BYTES: usize = 4 << 10;
-/// The keys that etcd counts in the time that a further request would cost it.
+/// The number of keys that etcd can count for the cost of one extra request. A window that saves less is not worth that request.
 const COUNTED_PER_REQUEST: usize = 2048;
-/// The keys that a page may let etcd count for each one that it returns. Reading one costs as much as counting ten.
+/// The number of keys that a page may make etcd count, per key that it returns. Counting a key costs a tenth as much as reading it.
 const COUNTED_PER_KEY: usize = 4;
 
-/// The next request of a range.
+/// The state of a paginated read, from which its next request follows.
 #[derive(Debug)]
 pub(super) struct Plan {
-    /// The first key.
+    /// The start key of the next request.
     pub(super) start: Vec<u8>,
     pub(super) limit: usize,
     page_bytes: AdaptiveLimit,
     /// The end of the range, as in a request.
     range_end: Vec<u8>,
-    /// The ends of the windows, all between the start and the end of the range.
+    /// The end keys of the pending windows (sub-ranges), all between `start` and the end of the range. The next request ends at the smallest one.
     window_ends: BTreeSet<Vec<u8>>,
     /// The last key that was read.
     last: Option<Vec<u8>>,
     /// The number of keys in the range that were not read yet.
     unread: usize,
-    /// The number of next keys that were in a refused page. The server has read them in vain, so they are
-    /// read in pages that are never refused.
+    /// The number of upcoming keys that belong to a page which has failed, perhaps because it was too large. They are read in pages of at most `SAFE_PAGE_KEYS`, so that the server does not read them in vain again.
     suspect: usize,
 }
 
 /// The summary of a response.
 pub(super) struct Page<'a> {
-    /// The first key and the last.
+    /// The first and the last key, or `None` for an empty page.
     pub(super) bounds: Option<(&'a [u8], &'a [u8])>,
     pub(super) keys: usize,
     pub(super) bytes: usize,
-    /// The number of keys in the window, whatever the limit.
+    /// The number of keys in the requested sub-range, regardless of the limit.
     pub(super) count: usize,
-    /// The limit has left out keys of the window.
+    /// True if the requested sub-range has more keys than the limit allowed.
     pub(super) has_more: bool,
     pub(super) elapsed: Duration,
-    /// The server visits each key that it counts.
+    /// True if the server visits each key to count it, as etcd does.
     pub(super) is_count_costly: bool,
 }
 
@@ -87,19 +82,19 @@ impl Plan {
         self.window_ends.first().unwrap_or(&self.range_end)
     }
 
-    /// Returns whether an earlier page had this key.
+    /// Returns whether `key` is the last key of the previous page, and so a duplicate.
     pub(super) fn has_read(&self, key: &[u8]) -> bool {
         self.last.as_deref() == Some(key)
     }
 
-    /// Shrinks the request after it has failed. The values may have become much larger.
+    /// Shrinks the next request to the smallest page, after a request has failed. The cause may be that the values have become much larger.
     pub(super) fn retreat(&mut self) {
         self.suspect = self.suspect.max(self.limit);
         self.limit = MIN_PAGE_KEYS;
         self.page_bytes.reset();
     }
 
-    /// Moves behind the response to the request. Returns false at the end of the range.
+    /// Advances the plan past `page`, and chooses the next request. Returns false at the end of the range.
     pub(super) fn advance(&mut self, page: &Page<'_>) -> bool {
         let is_repeated = page.bounds.is_some_and(|(first, _)| self.has_read(first));
         let new_keys = page.keys - usize::from(is_repeated);
@@ -114,8 +109,7 @@ impl Plan {
 
         match page.bounds {
             Some((first, last)) if page.has_more => {
-                // The successor of a longest key is no valid start, so the next page repeats that key. If a page has
-                // only repeated it, the server's error is better than a list that never ends or lacks keys.
+                // The next page normally starts at the last key plus `\0`. For a key of the maximum length, mökv rejects that start, so the next page starts at the last key and repeats it. If this page had only such a repeated key, repeating it again would loop forever, so the longer start is sent, and the caller gets the server's error.
                 let must_repeat = last.len() >= MAX_KEY_BYTES && new_keys > 0;
                 self.start = if must_repeat { last.to_vec() } else { [last, &[0]].concat() };
                 if page.is_count_costly && page.count > cheap_count {
@@ -126,14 +120,14 @@ impl Plan {
                 let Some(end) = self.window_ends.pop_first() else { return false };
                 self.start = end;
 
-                // The subtree beside one with keys is likely to have as many.
+                // This window had keys, so guess that the adjacent subtree has about as many, and make it the next window.
                 if new_keys > 0 {
                     self.add_window(sibling_end(&self.start));
                 }
             }
         }
 
-        // A page may have left its subtree. Once the new one is read, their common one bounds the search.
+        // The keys of this page may lie in another subtree than those of the previous page. Add a window for the subtree that contains both, so that requests stay bounded after the current window ends.
         if let Some((_, last)) = page.bounds
             && let Some(previous) = self.last.replace(last.to_vec())
             && let Some(end) = subtree_end(last, common_bits(&previous, last))
@@ -142,13 +136,14 @@ impl Plan {
             self.add_window(Some(end));
         }
 
+        // So few keys remain that counting all of them is cheaper than the extra requests for windows.
         if self.unread <= cheap_count {
             self.window_ends.clear();
         }
         true
     }
 
-    /// Sizes the next page by the mean value. The largest would let one value shrink it to a few keys.
+    /// Sizes the next page by the mean size of this page's key-value pairs. With the maximum size instead, one large value would shrink the page to a few keys.
     fn resize(&mut self, page: &Page<'_>) {
         let Some(mean_bytes) = page.bytes.checked_div(page.keys) else { return };
         self.page_bytes.observe(self.page_bytes.get(), page.bytes, page.elapsed);
@@ -173,7 +168,7 @@ fn common_bits(one: &[u8], other: &[u8]) -> usize {
     8 * bytes + difference.map_or(0, |bits| bits.leading_zeros() as usize)
 }
 
-/// Returns the least key after all that begin with the first `bits` of `key`, if there is one.
+/// Returns the smallest key after all keys that share the first `bits` bits of `key`, or `None` if there is no such key.
 fn subtree_end(key: &[u8], bits: usize) -> Option<Vec<u8>> {
     let mut end = key[..bits.div_ceil(8)].to_vec();
     *end.last_mut()? |= (1 << (bits.next_multiple_of(8) - bits)) - 1;
@@ -182,7 +177,7 @@ fn subtree_end(key: &[u8], bits: usize) -> Option<Vec<u8>> {
     Some(end)
 }
 
-/// Returns the end of the largest subtree that begins at the end of another.
+/// Returns the end of the largest subtree of the key trie that begins at `start`, which is the end of another subtree.
 fn sibling_end(start: &[u8]) -> Option<Vec<u8>> {
     subtree_end(start, 8 * start.len() - start.last()?.trailing_zeros() as usize)
 }
@@ -196,7 +191,7 @@ mod tests {
     const KEYS: usize = 200_000;
     const TIMEOUT: Duration = Duration::from_secs(5);
 
-    /// Reads sorted keys from a model of etcd. Returns its cost as a multiple of that of one read.
+    /// Reads sorted keys in pages from a model of etcd. Returns the cost as a multiple of the cost of one unpaginated read.
     fn relative_cost(keys: &[Vec<u8>], size_of: fn(usize) -> usize) -> f64 {
         let [per_request, per_count, per_key, per_byte] = COSTS;
         let mut plan = Plan::new(&[0], &[0], TIMEOUT);
@@ -271,7 +266,7 @@ mod tests {
         }
     }
 
-    /// Returns a page of the given keys, after which the server has more.
+    /// Returns a page of the given keys, after which the server has more keys.
     fn partial_page<'a>(keys: &[&'a [u8]], bytes: usize, elapsed_ms: u64) -> Page<'a> {
         Page {
             bounds: Some((keys[0], keys[keys.len() - 1])),

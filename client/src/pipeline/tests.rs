@@ -1,4 +1,4 @@
-//! Tests pipelines against a server whose streams fail as those of a proxy do.
+//! Tests pipelines against a fake server that rejects, stalls or resets streams, as a proxy can.
 
 use std::assert_matches;
 use std::future::{pending, ready};
@@ -25,10 +25,10 @@ enum Fault {
     Reset,
 }
 
-/// The size of the requests of each stream, and its fault.
+/// For each stream, the total size of its requests, and the fault to inject.
 type Streams = Arc<Mutex<Vec<(usize, Option<Fault>)>>>;
 
-/// Serves a stream. The revision of a write is the stream's number, from 1 on.
+/// Serves a pipeline stream. Each write returns the stream's number (from 1) as its revision, so tests can see which stream carried it.
 fn run(
     streams: Streams,
     requests: Streaming<PipelineRequest>,
@@ -101,12 +101,12 @@ async fn start(timeout: Duration) -> (Client, Streams) {
     (client, streams)
 }
 
-/// Makes concurrent writes. Returns the results of all but the first, which is alone.
+/// Makes concurrent writes. Returns the results of all but the first, which is unary because no other call is in flight yet.
 async fn burst(client: &Client) -> Vec<Result<u64, Error>> {
     join_all((0..=BURST).map(|_| client.set("k", vec![0; 1000]))).await.split_off(1)
 }
 
-/// Writes until stream `number` serves. All calls before must be unary.
+/// Writes until stream `number` carries a call. All earlier calls must be unary.
 async fn until_stream(client: &Client, number: u64) {
     for _ in 0..1000 {
         match burst(client).await.pop().unwrap() {

@@ -1,4 +1,4 @@
-//! Tests the time limits of tries against a member whose responses the test sends piece by piece.
+//! Tests the timeouts of attempts against a fake member whose responses the test sends chunk by chunk.
 
 use std::assert_matches;
 
@@ -11,7 +11,7 @@ use crate::proto::etcdserverpb::{PutRequest, RangeRequest, RangeResponse};
 use crate::proto::mvccpb::KeyValue;
 use crate::{Client, Error, Keys, Options, fake};
 
-/// The limits are so long that only [`fake::skip`] reaches them.
+/// The timeouts are so long that they expire only when [`fake::skip`] advances the clock.
 const TRY_TIMEOUT: Duration = Duration::from_secs(100);
 const TIMEOUT: Duration = Duration::from_secs(500);
 const PAUSE: Duration = Duration::from_secs(60);
@@ -85,8 +85,7 @@ impl Link {
         call
     }
 
-    /// Delivers what the member has sent, and then advances the clock. The responses to the other requests that
-    /// this makes must not count for a call.
+    /// Delivers what the member has sent, and then advances the clock. It makes unrelated requests to do so, and their responses must not reset the idle timeout of the call under test.
     async fn pass(&self, time: Duration) {
         for _ in 0..3 {
             assert!(self.client.member_list().await.unwrap_err().is_unimplemented());
@@ -94,7 +93,7 @@ impl Link {
         fake::skip(time).await;
     }
 
-    /// Sends the first `count` pieces of a response, with a pause after each. Ends it if those are all.
+    /// Sends the first `count` chunks of a response, with a pause after each. Ends the response if those are all its chunks.
     async fn trickle(&self, call: &Call, count: usize, pause: Duration) {
         let pair = KeyValue { key: "k".into(), value: vec![7; 1200].into(), ..KeyValue::default() };
         let message = RangeResponse { kvs: vec![pair], ..RangeResponse::default() }.encode_to_vec();

@@ -18,10 +18,10 @@ use crate::proto::etcdserverpb::{RangeResponse, StatusResponse, WatchRequest};
 use crate::proto::mvccpb::KeyValue;
 use crate::{Options, fake};
 
-/// The versions for which a proxy hides the status.
+/// Pseudo versions, for a server behind a proxy that blocks the `Status` call.
 const HIDDEN_ETCD: &str = "hidden etcd";
 const HIDDEN_MOKV: &str = "hidden mokv";
-/// The time after which a test has hung.
+/// The timeout after which a test counts as hung.
 const LIMIT: Duration = Duration::from_mins(10);
 
 #[derive(Default)]
@@ -30,17 +30,17 @@ struct Model {
     /// The events of the revisions from 2 on.
     events: Vec<Event>,
     compacted: i64,
-    /// The first stream sends these responses, whatever is compacted.
+    /// If set, the first stream sends exactly these responses, regardless of the compaction.
     first_stream: Option<Vec<Vec<Event>>>,
     is_proxied: bool,
     /// The user may only watch single keys.
     refuses_ranges: bool,
-    /// Another member answers the reads.
+    /// Reads come from another member than the watch, as behind a load balancer.
     is_balanced: bool,
     streams: AtomicUsize,
 }
 
-/// Returns the events of a text such as `a b -a`, which puts two keys and deletes one.
+/// Parses a text such as `a b -a` into events. This example puts `a` and `b`, and then deletes `a`.
 fn events(text: &str) -> Vec<Event> {
     let event = |(word, mod_revision): (&str, i64)| {
         let key = word.trim_start_matches('-').to_owned().into();
@@ -165,7 +165,7 @@ impl Model {
     }
 }
 
-/// Returns the revisions of a watch up to `last`, or the error that ends it before.
+/// Returns the revisions that a watch delivers up to `last`, or the error that ends it earlier.
 async fn revisions(watch: &mut Watch, last: u64) -> Result<Vec<u64>, WatchError> {
     let mut found = Vec::new();
     while found.last().is_none_or(|revision| *revision < last) {
@@ -219,7 +219,7 @@ async fn a_watch_ends_at_the_compacted_revision_only_where_that_may_lack_deletes
     for (version, start, expected) in [
         ("3.5.17", 3, Err(WatchError::Compacted { revision: 4 })),
         (HIDDEN_ETCD, 3, Err(WatchError::Compacted { revision: 4 })),
-        // The stream begins with revision 3, which the caller does not get.
+        // The stream starts one revision early, at 3, but the caller does not get that revision.
         ("3.5.17", 4, Ok(vec![4, 5])),
         ("3.5.18", 3, Ok(vec![3, 4, 5])),
         (HIDDEN_MOKV, 3, Ok(vec![3, 4, 5])),
@@ -246,7 +246,7 @@ async fn a_full_queue_of_compacted_events_ends_a_watch_only_where_a_gap_may_foll
     let all = events(&"k ".repeat(200));
     for (version, compacted, is_ended) in [
         ("3.5.12", 200, true),
-        // Only one check finds its revision compacted.
+        // Only one of the periodic lag checks finds its revision compacted, which does not end the watch.
         ("3.5.12", 2 + i64::from(CHECK_INTERVAL), false),
         ("3.5.13", 200, false),
     ] {

@@ -1,7 +1,6 @@
-//! A watch of all keys that stays with one member, for programs that copy a cluster.
+//! A watch of all keys that stays on one member, for programs that copy a cluster.
 //!
-//! Unlike a [`Watch`](super::Watch), a feed ends with its connection. So its events, its reads and its
-//! backups all belong to one history, even if the cluster is restored meanwhile.
+//! Unlike a [`Watch`](super::Watch), a feed never resumes elsewhere: it ends with its connection. So its events, reads and backups all come from the same history, even if the cluster is restored in the meantime.
 
 use bytes::Bytes;
 use prost::Message;
@@ -36,7 +35,7 @@ pub struct Feed {
     source: FeedSource,
 }
 
-/// The fields of a `WatchResponse` that end a watch.
+/// The fields of a `WatchResponse` that show that the watch has ended. Decoding only these skips the events.
 #[derive(Message)]
 struct Ending {
     #[prost(bool, tag = "4")]
@@ -53,8 +52,7 @@ async fn receive(responses: &mut Streaming<Bytes>) -> Result<(Ending, Bytes), St
     Ok((decode(bytes.clone())?, bytes))
 }
 
-/// Makes calls on the connection of a [`Feed`]. It retries one only after an expired token, for which it
-/// logs in again on that connection.
+/// Makes calls to the member of a [`Feed`], on the feed's connection. A call is retried only if its token has expired, after a new login on the same connection.
 #[derive(Clone)]
 pub struct FeedSource {
     client: Client,
@@ -63,12 +61,12 @@ pub struct FeedSource {
 
 impl Client {
     /// Watches all keys on one member, from `start_revision` on, or from now on if that is 0. Each feed
-    /// has a login of its own.
+    /// logs in separately.
     ///
     /// # Errors
     /// When no member created the watch in time, or the user may not read all keys.
     pub async fn feed(&self, start_revision: u64) -> Result<Feed, Error> {
-        // A restored etcd does not refuse an earlier token, but waits for the index in it.
+        // Log in anew for each feed. A restored etcd does not reject a token from before the restore: it blocks until it reaches the Raft index in that token.
         let client = self
             .login
             .as_ref()
@@ -95,23 +93,22 @@ impl Feed {
         }
     }
 
-    /// Returns the header of a linearizable read that came just before the watch.
+    /// Returns the header of the linearizable read that was made just before the watch was created.
     #[must_use]
     pub fn header(&self) -> ResponseHeader {
         self.header
     }
 
-    /// Returns the member.
+    /// Returns a handle for calls to the member that serves this feed.
     #[must_use]
     pub fn source(&self) -> FeedSource {
         self.source.clone()
     }
 
-    /// Waits for the events of one or more whole revisions. A member that is cut off sends nothing, so
-    /// call [`FeedSource::revision`] regularly.
+    /// Waits for the events of one or more whole revisions. A partitioned member sends nothing and this call keeps waiting, so call [`FeedSource::revision`] regularly to detect that.
     ///
     /// # Errors
-    /// When the feed has ended. After [`WatchError::Interrupted`], a new one can resume.
+    /// When the feed has ended. After [`WatchError::Interrupted`], a new feed can resume.
     pub async fn next(&mut self) -> Result<Vec<Event>, WatchError> {
         loop {
             match decode::<WatchResponse>(self.next_encoded().await?) {
@@ -122,8 +119,7 @@ impl Feed {
         }
     }
 
-    /// Waits for the bytes of the next `WatchResponse`, which has whole revisions or none. The decoded events
-    /// of a large delete need five times as much memory.
+    /// Waits for the next `WatchResponse`, and returns it still encoded. It contains only whole revisions, or no events. This saves memory: the decoded events of a large delete need five times as much.
     ///
     /// # Errors
     /// As for [`next`](Feed::next).
@@ -150,7 +146,7 @@ impl FeedSource {
         Ok(self.call(read).await?.revision.cast_unsigned())
     }
 
-    /// Returns true if the member answers as mökv, and false for etcd or after a failure.
+    /// Returns true if the member runs mökv. Returns false for etcd, or if the call fails.
     pub async fn is_mokv(&self) -> bool {
         let mut client = KvClient::new(self.member.channel.separate());
         let call = client.get_servers(self.member.stream_request(()));
@@ -160,7 +156,7 @@ impl FeedSource {
     /// Returns the state of access control, or `None` if the server lacks this call, as etcd 3.4 does.
     ///
     /// # Errors
-    /// When the member does not answer in time, or refuses the user.
+    /// When the member does not respond in time, or rejects the user.
     pub async fn auth_status(&self) -> Result<Option<AuthStatusResponse>, Error> {
         self.call(|member| async move {
             let request = member.stream_request(AuthStatusRequest {});
@@ -175,7 +171,7 @@ impl FeedSource {
     /// Returns all quotas. A server without them, such as etcd, has none.
     ///
     /// # Errors
-    /// When the member does not answer in time, or refuses the user.
+    /// When the member does not respond in time, or rejects the user.
     pub async fn quotas(&self) -> Result<Vec<BrowseQuota>, Error> {
         self.call(|member| async move {
             let request = member.stream_request(QuotasRequest::default());
@@ -190,7 +186,7 @@ impl FeedSource {
     /// Returns the time to live that a lease was granted, in seconds, or 0 if it is gone.
     ///
     /// # Errors
-    /// When the member does not answer in time.
+    /// When the member does not respond in time.
     pub async fn granted_ttl(&self, id: i64) -> Result<u64, Error> {
         let ask = |member: Try| async move {
             let request = member.stream_request(LeaseTimeToLiveRequest { id, keys: false });
@@ -199,10 +195,10 @@ impl FeedSource {
         Ok(self.call(ask).await?.into_inner().granted_ttl.try_into().unwrap_or(0))
     }
 
-    /// Copies the member's store, which has every revision that the feed has returned.
+    /// Takes a backup of the member's store, which contains every revision that the feed has returned.
     ///
     /// # Errors
-    /// When the member does not begin in time, or refuses the user.
+    /// When the member does not begin to respond in time, or rejects the user.
     pub async fn backup(&self) -> Result<Backup, Error> {
         self.revision().await?;
         let channel = &self.member.channel;
@@ -225,10 +221,9 @@ impl FeedSource {
         }
     }
 
-    /// Waits for a call until the feed and its backups have been silent for the timeout.
+    /// Waits for `call`. Returns `None` once neither the feed nor its backups have received data for the timeout.
     ///
-    /// On a slow link, an answer can wait for many seconds behind their bytes. A member that is cut off soon has none
-    /// left to send, so it is still noticed.
+    /// On a slow link, a response can be queued for many seconds behind the bytes of those streams, so their traffic extends the timeout. A partitioned member soon has nothing left to send, so it is still detected.
     async fn unless_silent<F: Future>(&self, call: F) -> Option<F::Output> {
         self.member.channel.transfer.unless_silent(self.client.pool.options().timeout, call).await
     }
@@ -245,9 +240,11 @@ impl FeedSource {
             deadline,
             ..self.member.clone()
         };
+
         let Some(login) = &self.client.login else {
             return send(with_token(None)).await.map_err(judge);
         };
+
         let mut ended = None;
         let mut logins = 0;
         loop {
@@ -264,7 +261,7 @@ impl FeedSource {
         }
     }
 
-    /// Makes the next feed prefer another member.
+    /// Converts `status` to an error, and makes the next feed prefer another member.
     fn failed(&self, status: &Status) -> Error {
         self.client.pool.cool(&self.member.addr);
         Failure::judge(&self.member.addr, status).into_error(Intent::Read)

@@ -1,13 +1,8 @@
-//! Chooses how a history learns that it has all events.
+//! Opens the watch stream of a [`History`](super::History), and chooses how to detect that all past events have arrived.
 //!
-//! A requested progress tells that, but not everywhere. Old releases of etcd send it before the past events
-//! (etcd's issue 15220), and the first fix never sends it to a watch without events (17507). `etcd grpc-proxy`
-//! drops the request, whichever server is behind it.
+//! Normally the response to a progress request shows that, but not on every server. Old releases of etcd send it before the past events (etcd's issue 15220), and releases with the first fix never send it to a watch without events (17507). `etcd grpc-proxy` drops the request, whichever server is behind it.
 //!
-//! But each revision has an event. So in these cases the client watches all keys up to the last revision, and
-//! filters the events itself. That would be slow for one key, and its user may not read the others. Such a
-//! history ends with a [`Sentinel`] on an old etcd. Behind the proxy it ends with the key's last put, if the
-//! key has a value.
+//! The fallback relies on every revision having an event: the client watches all keys up to the last revision, and filters the events itself. For a single key that would be slow, and the user may not be allowed to read the other keys. So on an old etcd, the history of a single key detects its end with a [`Sentinel`]. Behind the proxy, it ends with the key's last put, if the key has a value.
 
 use std::hash::{BuildHasher, RandomState};
 
@@ -23,9 +18,9 @@ use crate::proto::mvccpb::Event;
 use crate::reason::Reason;
 use crate::request::{Try, connect_etcd};
 
-/// The id that a history chooses for its watch. The proxy shows itself by assigning another one.
+/// The watch id that a history requests. `etcd grpc-proxy` ignores it and assigns another id, which is how the client detects the proxy.
 const WATCH_ID: i64 = 1;
-/// One more than the bytes of mökv's longest key.
+/// The length of a range end that sorts after every key: one byte more than mökv's longest key.
 const END_BYTES: usize = 4097;
 
 /// Opens the session of a history that ends at revision `last`.
@@ -37,7 +32,7 @@ pub(super) async fn open(
     last: i64,
 ) -> Result<Session, Status> {
     let is_one_key = request.range_end.is_empty();
-    // Later releases refuse a sentinel.
+    // A sentinel needs a known old release: later releases reject its watches, and an unknown one may be later.
     let suits_sentinel = is_one_key && release != Release::Unknown;
     if release.withholds_progress() && !suits_sentinel {
         return watch_all(member, release, header, &request, last).await;
@@ -45,6 +40,7 @@ pub(super) async fn open(
 
     let request = WatchCreateRequest { watch_id: WATCH_ID, ..request };
     let session = Session::create(member.clone(), release, header, request.clone()).await?;
+
     let is_proxied = session.watch_id != WATCH_ID;
     if !is_proxied && release.withholds_progress() {
         let sentinel = Sentinel::new(request.key, session.watch_id, header);
@@ -61,7 +57,7 @@ pub(super) async fn open(
     watch_all(member, release, header, &request, last).await
 }
 
-/// Returns the revision of the value that the key had at `last`, if the watch reports that put.
+/// Returns the revision of the put that set the key's value as of `last`. Returns `None` if the key had no value then, `last` is compacted, or the watch filters out puts.
 async fn last_put(
     member: &Try,
     request: &WatchCreateRequest,
@@ -78,6 +74,7 @@ async fn last_put(
     }
 }
 
+/// Opens a watch of all keys, which is complete once it has delivered an event of revision `last`.
 async fn watch_all(
     member: Try,
     release: Release,
@@ -85,7 +82,7 @@ async fn watch_all(
     request: &WatchCreateRequest,
     last: i64,
 ) -> Result<Session, Status> {
-    // A compacted revision may have no event left. A watch from there would wait; an earlier one is refused.
+    // Start before `last`. If `last` is the compacted revision, it may have no event left, and a watch from there would wait forever. A watch from an earlier revision reports the compaction instead.
     let start_revision = request.start_revision.min((last - 1).max(1));
     let all = WatchCreateRequest {
         start_revision,
@@ -101,10 +98,9 @@ async fn watch_all(
     }
 }
 
-/// Returns a range with all keys, and with an end that no other watch has.
+/// Returns a range that covers all keys, with a random end so that no other watch has the same range.
 ///
-/// The proxy merges the watches of one range, and a watch that is still catching up can then skip events. Its
-/// old releases also refuse a range without an end.
+/// `etcd grpc-proxy` merges watches of the same range, and a watch that is still catching up can then skip events. Old releases of the proxy also reject a range without an end.
 fn all_keys() -> Keys {
     let mut end = vec![0xff; END_BYTES];
     end.extend(RandomState::new().hash_one(()).to_be_bytes());
@@ -147,7 +143,7 @@ mod tests {
         Some(ResponseHeader { revision: 5, ..<_>::default() })
     }
 
-    /// Answers as etcd 3.4.23 does: the progress overtakes the events, and each round sends one revision.
+    /// Serves a watch as etcd 3.4.23 does: the progress response overtakes the events, and each round sends one revision.
     async fn watch(
         call: Request<Streaming<WatchRequest>>,
     ) -> Result<Response<stream::BoxStream<'static, Result<WatchResponse, Status>>>, Status> {

@@ -1,12 +1,8 @@
-//! Notices a watch that an old etcd is about to move past a compaction.
+//! Detects that a watch has fallen behind a compaction, on releases of etcd that would then silently skip events.
 //!
-//! etcd cancels a compacted watch through the queue of its stream. If that queue is full, releases before 3.4.31
-//! and 3.5.13 instead continue the watch at the present revision, and nothing in the stream shows the gap.
+//! etcd cancels a compacted watch by queuing a response on its stream. If that queue is full, releases before 3.4.31 and 3.5.13 instead continue the watch at the current revision, and nothing in the stream shows the gap.
 //!
-//! But the 128 responses of the full queue still arrive before the gap, and their revisions are compacted by then.
-//! So the client regularly reads at the revision that it has just received, and leaves the stream if two reads in
-//! a row fail. The next stream then reports the compaction. A single failure is normal when the latest revision
-//! is compacted while a response is in flight.
+//! But the 128 responses in the full queue still arrive before the gap, and their revisions are compacted by then. So the client regularly reads at the revision that it has just received, and abandons the stream if two reads in a row fail. The next stream then reports the compaction. A single failure is normal: the latest revision can be compacted while its response is in flight.
 
 use std::time::Duration;
 
@@ -17,11 +13,10 @@ use crate::proto::etcdserverpb::RangeRequest;
 use crate::reason::Reason;
 use crate::request::{Try, connect_etcd};
 
-/// The number of responses with events from one read to the next. Two reads fall within any full queue, although
-/// it may also hold a few other responses.
+/// The number of responses with events between two checks. It is below half of etcd's queue of 128, so that two checks fall within any full queue, even if that also holds a few responses without events.
 pub(super) const CHECK_INTERVAL: u32 = 60;
 
-/// The checks of one stream.
+/// Checks periodically whether the revisions that one watch stream delivers are already compacted.
 #[derive(Default)]
 pub(super) struct Lag {
     unchecked_responses: u32,
@@ -29,8 +24,7 @@ pub(super) struct Lag {
 }
 
 impl Lag {
-    /// Counts a response whose events end with `revision`. Returns false if the stream may have a gap ahead, or
-    /// the member does not answer within `limit`.
+    /// Counts a response whose events end at `revision`, and periodically checks whether that revision is compacted. Returns false if the stream may have a gap ahead, or the member does not respond within `limit`.
     pub(super) async fn is_safe(
         &mut self,
         member: &Try,

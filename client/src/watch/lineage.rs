@@ -1,9 +1,6 @@
-//! Notices a cluster that has gone back to an earlier state and kept its id, as after a return to a copy of
-//! its directories, or a restore of etcd.
+//! Detects that a cluster was rolled back to an earlier state but has kept its id. That happens when it restarts from a copy of its data directories, or after a restore of etcd.
 //!
-//! Such a cluster is at a lower revision than the watch has seen. If new writes have overtaken that
-//! revision, its history lacks the last changes that the watch has delivered. The return then goes
-//! unnoticed only if it has undone none of these, or their revisions are compacted.
+//! Such a cluster is at a lower revision than the watch has already seen. If new writes have overtaken that revision, the cluster's history lacks the last put or delete that the watch has delivered. So a rollback goes undetected only if it has undone neither of these changes, or their revisions are compacted.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
@@ -16,10 +13,10 @@ use crate::proto::mvccpb::{Event, KeyValue};
 use crate::reason::Reason;
 use crate::request::{Try, connect_etcd};
 
-/// The longest value that is compared. Of a longer one, only the revisions are.
+/// The longest value that is kept for the comparison. For a longer value, only the revisions are compared.
 const MAX_VALUE_BYTES: usize = 4 << 10;
 
-/// What a watch knows of its cluster's history.
+/// The highest revision, the last put and the last delete that a watch has seen. A new stream is checked against them.
 #[derive(Default)]
 pub(super) struct Lineage {
     /// The highest revision that is known to exist.
@@ -29,12 +26,13 @@ pub(super) struct Lineage {
 }
 
 impl Lineage {
+    /// Creates a detector for a caller that has listed keys at `revision`. `newest` is the most recently written of those keys.
     pub(super) fn of_list(revision: u64, newest: Option<&KeyValue>) -> Lineage {
         let revision = Arc::new(revision.cast_signed().into());
         Lineage { revision, put: newest.map(excerpt), delete: None }
     }
 
-    /// Returns the highest known revision, which goes on rising in the task of the watch.
+    /// Returns a shared handle to the highest known revision, which the watch's task keeps raising.
     pub(super) fn reached(&self) -> Arc<AtomicI64> {
         Arc::clone(&self.revision)
     }
@@ -43,13 +41,13 @@ impl Lineage {
         self.revision.fetch_max(revision, Relaxed);
     }
 
-    /// Notes the last event of a revision.
+    /// Records the last event of a revision.
     pub(super) fn note(&mut self, event: &Event) {
         let last = if event.is_delete() { &mut self.delete } else { &mut self.put };
         *last = event.kv.as_ref().map(excerpt);
     }
 
-    /// Returns false if `member`, which a linearizable read has found at `revision`, has another history.
+    /// Returns false if the history of `member` lacks something that the watch has seen. `revision` is the member's current revision, from a linearizable read.
     pub(super) async fn is_continued_by(
         &self,
         member: &Try,
@@ -61,7 +59,7 @@ impl Lineage {
     }
 }
 
-/// Returns false if the key of a change had another state at that revision.
+/// Reads the key of `change` at the revision of that change. Returns false if the result contradicts it.
 async fn may_have(member: &Try, change: Option<&KeyValue>, is_put: bool) -> Result<bool, Status> {
     let Some(change) = change else { return Ok(true) };
     let read = RangeRequest::new(change.key.clone()).at_revision(change.revision());
@@ -70,7 +68,7 @@ async fn may_have(member: &Try, change: Option<&KeyValue>, is_put: bool) -> Resu
         Ok(found) => {
             Ok(found.get_ref().kvs.first().map(excerpt).as_ref() == is_put.then_some(change))
         }
-        // The revision is compacted. `etcd grpc-proxy` keeps only the text of that error.
+        // The revision is compacted, so it cannot be checked. `etcd grpc-proxy` drops the code of that error and keeps only its text.
         Err(status)
             if status.code() == Code::OutOfRange
                 || Reason::of(&status) == Some(Reason::Compacted) =>
@@ -81,7 +79,7 @@ async fn may_have(member: &Try, change: Option<&KeyValue>, is_put: bool) -> Resu
     }
 }
 
-/// Copies the compared fields, which would otherwise keep their whole response in memory.
+/// Copies the fields that the comparison needs. A shallow clone would keep the buffer of the whole response in memory.
 fn excerpt(pair: &KeyValue) -> KeyValue {
     let value = if pair.value.len() <= MAX_VALUE_BYTES { &pair.value[..] } else { &[] };
     let [key, value] = [&pair.key[..], value].map(Bytes::copy_from_slice);

@@ -3,11 +3,11 @@
 //! ```text
 //!   list at revision R ──► report what differs ──► watch from R + 1 ──► report whole revisions
 //!     ▲  ▲        │                                                             │
-//!     │  └────────┘ the cluster has gone back, and lacks most keys              │
-//!     └──────────────────────── compacted, restored or refused ─────────────────┘
+//!     │  └────────┘ the cluster was rolled back, and lacks most keys            │
+//!     └─────────────────────── compacted, restored or rejected ─────────────────┘
 //! ```
 //!
-//! [`known`] has the rule by which a cluster that has come back empty replaces no copy.
+//! A cluster that has lost its data must not erase the copies in its clients. [`known`] has the rule that prevents it.
 
 mod known;
 
@@ -25,31 +25,31 @@ use crate::proto::mvccpb::{Event, KeyValue};
 use crate::tries::LONGEST_PAUSE;
 use known::{Held, Known, List};
 
-/// The least pause before the next list after an error.
+/// The shortest delay before the keys are listed again after an error.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// A list that was not reported is repeated only after this many times its duration.
+/// If a list shows a rollback and is discarded, the next list waits this many times the duration of that one. That bounds the load on the cluster.
 const REST_FACTOR: u32 = 4;
 
-/// The changes that keep a copy of some keys equal to the cluster's, also after a compaction or a restore.
-/// It holds the names of the keys in memory. A [`Cache`](crate::Cache) also holds their values.
+/// A source of the changes that keep a copy of a range of keys equal to the cluster's, even across a compaction or a restore. It holds only the keys in memory. A [`Cache`](crate::Cache) also holds their values.
 #[derive(Debug)]
 pub struct Mirror {
     client: Client,
     keys: Keys,
     with_previous: bool,
     holds_back_deletes: bool,
-    /// The state of the cluster at the last update.
+    /// The keys as of the last update that was returned.
     known: Known,
-    /// The earlier state, while its deletes are held back.
+    /// The keys from before a rollback, while the deletes of the lost ones are held back.
     held: Option<Held>,
-    /// `None` while a list is due.
+    /// `None` if the next update has to list all keys.
     watch: Option<Watch>,
+    /// The earliest time for the next list.
     list_at: Instant,
     /// The id of the cluster in the last list that was returned, or 0 before the first.
     listed_cluster_id: u64,
 }
 
-/// The changes that lead a copy to the state at one revision.
+/// The changes that bring a copy to the cluster's state at one revision.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct MirrorUpdate {
@@ -57,10 +57,9 @@ pub struct MirrorUpdate {
     pub revision: u64,
     /// The changes, in the order in which to apply them.
     pub events: Vec<Event>,
-    /// True if the keys were listed. The events are then the puts of the keys that differ, sorted by key, and
-    /// the deletes of those that are gone. They have no previous values, and there may be none.
+    /// True if the update comes from a full read of the keys, not from the watch. The events are then the puts of the keys that differ, sorted by key, and the deletes of the keys that are gone. They have no previous values, and the list of events may be empty.
     pub is_list: bool,
-    /// An [`Error::GoneBack`], if this is a list that [lacks its deletes](Mirror::holding_back_deletes).
+    /// An [`Error::GoneBack`] if the cluster was rolled back, and this full read [omits the deletes](Mirror::holding_back_deletes) of the lost keys.
     pub gone_back: Option<Error>,
 }
 
@@ -83,23 +82,21 @@ impl Client {
 }
 
 impl Mirror {
-    /// Adds the replaced value to each watched event.
+    /// Adds the previous value to each watched event.
     #[must_use]
     pub fn with_previous(self) -> Mirror {
         Mirror { with_previous: true, ..self }
     }
 
-    /// Goes on following a cluster that [has gone back](Error::GoneBack), and holds back only the deletes of the
-    /// keys that it has lost. An update has those once half of the keys are back.
+    /// Makes the mirror keep following a cluster that [was rolled back](Error::GoneBack), and hold back only the deletes of the keys that the cluster has lost. Those deletes are delivered once half of the keys are back.
     ///
-    /// This suits a program that acts on each key, such as a queue of jobs. Its copy mixes two states meanwhile.
+    /// This suits a program that acts on each key, such as a job queue. Until then, its copy is a mix of the old and the new state.
     #[must_use]
     pub fn holding_back_deletes(self) -> Mirror {
         Mirror { holds_back_deletes: true, ..self }
     }
 
-    /// Continues a stored copy of `revision`. `keys` are those of its keys that have no lease.
-    /// The first update then puts all present keys, and deletes those of `keys` that are gone.
+    /// Continues from a copy that the program has stored at `revision`. `keys` are the keys of that copy that have no lease. The first update then puts all current keys, and deletes those of `keys` that are gone.
     #[must_use]
     pub fn after(mut self, revision: u64, keys: impl IntoIterator<Item = Bytes>) -> Mirror {
         self.known = Known::of_names(revision, keys);
@@ -109,7 +106,7 @@ impl Mirror {
     }
 
     /// Sets the [cluster id](Mirror::cluster_id) that was stored with the copy. Call it after [`Mirror::after`].
-    /// Without it, an emptied cluster goes unnoticed if it has already passed and compacted the copy's revision.
+    /// Without the id, the mirror cannot detect a cluster that has lost its data, if that cluster has already passed and compacted the copy's revision.
     #[must_use]
     pub fn of_cluster(mut self, cluster_id: u64) -> Mirror {
         self.known.cluster_id = cluster_id;
@@ -122,20 +119,17 @@ impl Mirror {
         self.listed_cluster_id
     }
 
-    /// Continues an [`Error::GoneBack`] that was stored with the copy. Call it after [`Mirror::after`].
-    /// Without it, a compaction or a restore of the emptied cluster can let that replace the copy.
+    /// Sets whether an [`Error::GoneBack`] was in effect when the copy was stored. Call it after [`Mirror::after`]. Without it, a later compaction or restore can hide the rollback, and the mirror would then delete the lost keys from the copy.
     #[must_use]
     pub fn gone_back(mut self, has_gone_back: bool) -> Mirror {
         self.known.has_gone_back = has_gone_back;
         self
     }
 
-    /// Waits for the next changes. Cancelling the call loses none.
+    /// Waits for the next changes. Cancelling the call loses no change.
     ///
     /// # Errors
-    /// When no member serves the keys in time, one refuses them, or the cluster
-    /// [has gone back](Error::is_gone_back). The next call tries again, after a pause. An outage alone
-    /// skips no change.
+    /// When no member serves the keys in time, a member rejects the read, or the cluster [was rolled back](Error::is_gone_back). The next call tries again, after a delay. An outage alone skips no change.
     pub async fn next(&mut self) -> Result<MirrorUpdate, Error> {
         if let Some(watch) = &mut self.watch {
             match watch.next().await {
@@ -160,7 +154,7 @@ impl Mirror {
         })
     }
 
-    /// Ends the watch, so that the next update is a list. Unlike a watch, that shows the end of an outage.
+    /// Ends the watch, so that the next update lists all keys. A list always produces an update, so the caller sees when an outage has ended. A resumed watch stays quiet until a key changes.
     pub(crate) fn relist(&mut self) {
         self.watch = None;
     }
@@ -171,17 +165,15 @@ impl Mirror {
         self.relist();
     }
 
-    /// Returns the present revision and all keys at it, for a program that does not wait for changes.
-    /// The updates are not affected.
+    /// Returns the current revision and all keys at that revision, for a program that does not wait for changes. It does not affect the updates of [`Mirror::next`].
     ///
     /// # Errors
-    /// Those of [`Pages::next`](crate::Pages::next), and when the cluster [has gone back](Error::is_gone_back).
+    /// Those of [`Pages::next`](crate::Pages::next), and when the cluster [was rolled back](Error::is_gone_back).
     pub async fn list(&mut self) -> Result<(u64, Vec<KeyValue>), Error> {
         self.judged(RangeRequest::new(self.keys.clone())).await
     }
 
-    /// Does the same, but leaves the values out. A copy that is too large for the memory can then be read in
-    /// [pages](Client::pages) at that revision.
+    /// Lists the keys as [`Mirror::list`] does, but without their values. A program whose copy does not fit into memory can then read the values in [pages](Client::pages) at that revision.
     ///
     /// # Errors
     /// Those of [`Mirror::list`].
@@ -189,6 +181,7 @@ impl Mirror {
         self.judged(RangeRequest::new(self.keys.clone()).keys_only()).await
     }
 
+    /// Lists the keys, and fails with [`Error::GoneBack`] if the result must not replace the copy.
     async fn judged(&mut self, request: RangeRequest) -> Result<(u64, Vec<KeyValue>), Error> {
         let list = self.read(request).await?;
         match self.known.judge(&list, &self.client, &self.keys).await? {
@@ -209,6 +202,7 @@ impl Mirror {
         Ok(List { revision: pages.revision(), cluster_id: pages.cluster_id(), pairs })
     }
 
+    /// Lists all keys, starts a watch after that revision, and returns the difference from the last update.
     async fn list_and_watch(&mut self) -> Result<MirrorUpdate, Error> {
         let list = self.read(RangeRequest::new(self.keys.clone())).await?;
         let new_verdict = match self.known.judge(&list, &self.client, &self.keys).await? {
@@ -228,10 +222,10 @@ impl Mirror {
         let request = WatchCreateRequest { prev_kv: self.with_previous, ..request };
         let watch = self.client.watch_after(lineage, request).await?;
 
-        // A watch may start at the compacted revision, and silently lack its deletes.
+        // Check that `revision` is still readable. Otherwise the watch may have started exactly at the compacted revision, and would silently lack its deletes.
         self.client.range(self.count().at_revision(revision)).await?;
 
-        // The keys change only after the last wait, so that a cancelled call loses nothing.
+        // `self` is changed only after the last `await`, so that a cancelled call loses nothing.
         if let Some(held) = self.held.take_if(|_| old_verdict.is_none()) {
             held.give_back(&mut self.known);
         }
@@ -249,7 +243,7 @@ impl Mirror {
         Ok(MirrorUpdate { is_list: true, gone_back, ..update })
     }
 
-    /// Applies the `events` that lead to `revision`. Adds the deletes that were held back, once they are due.
+    /// Records `events` as delivered, and returns them as the update to `revision`. Appends the held-back deletes once half of the lost keys are back.
     fn report(&mut self, revision: u64, mut events: Vec<Event>) -> MirrorUpdate {
         for event in &events {
             if let Some(held) = &mut self.held {

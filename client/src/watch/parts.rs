@@ -1,8 +1,6 @@
-//! Reads a revision of any size in parts.
+//! Splits the events of a large revision into parts of bounded size, and removes the duplicates after a reconnect.
 //!
-//! Decoded events take five times the memory of their message, so a long message is decoded a part at a time.
-//! mökv also sends such a revision in fragments. A stream can then break within it, and the next stream
-//! repeats its first events.
+//! Decoded events take five times the memory of their encoded message, so a long message is decoded one part at a time. mökv also sends a large revision in several fragments. A stream can then break in the middle of a revision, and the next stream repeats the first events of that revision.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
@@ -19,18 +17,18 @@ use crate::proto::etcdserverpb::{WatchRequest, WatchResponse};
 use crate::proto::mvccpb::Event;
 use crate::request::{MAX_RESPONSE_BYTES, Try};
 
-/// The encoded size after which a part gets no further event.
+/// The target size of a part, in encoded bytes. A part ends with the event that reaches this size.
 pub(super) const PART_BYTES: usize = 256 << 10;
 
-/// Events in their order.
+/// Consecutive events of a watch, which may end in the middle of a revision.
 #[derive(Clone, Debug)]
 pub(super) struct Part {
     pub(super) events: Vec<Event>,
-    /// No event of these or earlier revisions follows.
+    /// True if the last revision is complete, so that all later events have higher revisions.
     pub(super) is_whole: bool,
 }
 
-/// Opens a stream of watches whose responses stay encoded.
+/// Opens a watch stream that yields each `WatchResponse` as undecoded bytes.
 pub(super) async fn open(
     member: &Try,
     requests: impl futures_util::Stream<Item = WatchRequest> + Send + 'static,
@@ -43,7 +41,7 @@ pub(super) async fn open(
     Ok(client.streaming(member.stream_request(requests), path, Encoded).await?.into_inner())
 }
 
-/// Leaves the responses of a watch encoded.
+/// A gRPC codec that encodes watch requests, but leaves the responses as bytes.
 struct Encoded;
 
 impl Codec for Encoded {
@@ -74,11 +72,11 @@ pub(super) fn decode<M: Message + Default>(bytes: Bytes) -> Result<M, Status> {
     M::decode(bytes).map_err(|error| Status::internal(error.to_string()))
 }
 
-/// The rest of an encoded `WatchResponse`.
+/// The part of a `WatchResponse` that has not been decoded yet.
 #[derive(Default)]
 pub(super) struct Undecoded {
     bytes: Bytes,
-    /// The response is a fragment. Only its first part has that field.
+    /// True if the server marked the response as a fragment. It is remembered here, because that field is encoded before the events, so only the first part has it.
     is_fragment: bool,
 }
 
@@ -91,8 +89,7 @@ impl Undecoded {
         self.bytes.is_empty()
     }
 
-    /// Removes the next events, and returns them as a server would have sent them in fragments.
-    /// Any run of whole fields is a valid message.
+    /// Decodes and removes about `PART_BYTES` of the response. The result is marked as a fragment if more follows, as if the server had split the response. This works because any sequence of whole protobuf fields is a valid message.
     pub(super) fn take(&mut self) -> Result<WatchResponse, Status> {
         let mut bytes = std::mem::take(&mut self.bytes);
         if bytes.len() > PART_BYTES {
@@ -105,7 +102,7 @@ impl Undecoded {
                     .map_err(|error| Status::internal(error.to_string()))?;
             }
 
-            // An empty rest would keep the buffer of the whole message.
+            // Keep only a rest that has bytes. Even an empty slice would keep the buffer of the whole message in memory.
             if !rest.is_empty() {
                 self.bytes = bytes.split_off(bytes.len() - rest.len());
             }
@@ -117,15 +114,16 @@ impl Undecoded {
     }
 }
 
-/// The events of an incomplete revision that were passed on, and those of them that the present stream has sent.
-/// All members have the events of a revision in the same order.
+/// Removes the events that a new stream repeats, after the previous stream broke in the middle of a revision. That works by counting, because all members send the events of a revision in the same order.
 #[derive(Default)]
 pub(super) struct Overlap {
+    /// The events of the incomplete revision that the caller has already got.
     passed: Beginning,
+    /// Those of the same events that the current stream has sent so far.
     sent: Beginning,
 }
 
-/// The first events of a revision.
+/// The number and a hash of the first events of a revision.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 struct Beginning {
     revision: u64,
@@ -142,12 +140,12 @@ impl Overlap {
         }
     }
 
-    /// Removes the events that were passed on before. Returns false if the stream has others in their place:
-    /// a compaction has dropped the deletes of that revision, or the cluster has gone back.
+    /// Removes from `part` the events that the caller has already got. Returns false if the stream has other events in their place: a compaction has dropped the deletes of that revision, or the cluster was rolled back.
     pub(super) fn remove_from(&mut self, part: &mut Part) -> bool {
         let repeated = (self.passed.events - self.sent.events).min(part.events.len());
         part.events.drain(..repeated).for_each(|event| self.sent.add(&event));
         if self.sent != self.passed {
+            // A mismatch is acceptable only while more of the repeated events can still follow.
             let is_due = part.is_whole || self.sent.revision > self.passed.revision;
             return !is_due && self.sent.events < self.passed.events;
         }
@@ -169,7 +167,7 @@ impl Beginning {
         }
 
         let mut hasher = DefaultHasher::new();
-        // After a compaction at this revision, a member no longer has the previous values.
+        // The hash includes whether the event has a previous value. After a compaction at this revision, a member no longer has those, and the mismatch must be detected.
         let lengths = (event.value().map(|value| value.len()), event.prev_kv.is_some());
         (self.digest, event.key(), lengths).hash(&mut hasher);
         self.digest = hasher.finish();

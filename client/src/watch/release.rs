@@ -1,12 +1,12 @@
-//! Finds out which of etcd's watch bugs a member has.
+//! Determines which of etcd's known watch bugs a member has, from its version.
 //!
-//! Each fix came after the one above it, so a release also has all bugs below its first.
+//! The bugs were fixed in the order of this table. So a release that has one bug also has all bugs below it.
 //!
-//! | bug | fixed in | remedy |
+//! | bug | fixed in | workaround |
 //! |---|---|---|
 //! | a requested progress overtakes events | 3.4.25, 3.5.8 | request none, and use the periodic notifications |
 //! | a watch without events gets no progress | 3.4.31, 3.5.13 | end a history in [another way](super::history) |
-//! | a watch with a full queue skips a compaction | 3.4.31, 3.5.13 | [notice the lag](super::lag) |
+//! | a watch with a full queue skips a compaction | 3.4.31, 3.5.13 | [detect the lag](super::lag) |
 //! | a watch from the compacted revision lacks its deletes | 3.4.36, 3.5.18 | start one revision earlier |
 
 use tonic::{Code, Status};
@@ -17,7 +17,7 @@ use crate::proto::etcdserverpb::{RangeRequest, StatusRequest};
 use crate::reason::Reason;
 use crate::request::{Try, connect_etcd};
 
-/// The release of a member, named after its first bug.
+/// A member's release, classified by the earliest-fixed watch bug that it still has. It also has the bugs of all later variants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Release {
     /// A proxy hides the version of this etcd, so it may have any bug.
@@ -38,7 +38,7 @@ impl Release {
         let request = member.request(StatusRequest {});
         match MaintenanceClient::new(member.channel.clone()).status(request).await {
             Ok(status) => Ok(Release::of_version(&status.get_ref().version)),
-            // The affected releases of 3.4 and 3.5 give their status to any user.
+            // The affected releases of 3.4 and 3.5 return their status to any user, so a member that denies it has all fixes.
             Err(status) if Reason::of(&status) == Some(Reason::PermissionDenied) => {
                 Ok(Release::Fixed)
             }
@@ -51,8 +51,7 @@ impl Release {
         }
     }
 
-    /// Tells mökv from etcd behind a proxy that hides their status. Both refuse an empty key, but only mökv's
-    /// error has a reason code.
+    /// Distinguishes mökv from etcd behind a proxy that blocks the `Status` call. Both reject a read of an empty key, but only mökv's error has a reason code.
     async fn of_hidden(member: &Try) -> Release {
         let request = member.request(RangeRequest::default());
         match connect_etcd(member.channel.clone()).range(request).await {

@@ -1,9 +1,8 @@
-//! Learns the progress of a watch on an old etcd from further watches of a compacted revision, on the same stream.
+//! Detects that a watch has caught up, on old releases of etcd whose progress responses are unreliable.
 //!
-//! etcd serves the watches that are behind in rounds. A round first cancels the compacted ones, and then sends
-//! the next events of the others, all through one queue. So a watch has caught up if it gets no event between
-//! two such cancellations. A round takes at most 512 watches, so this can end early on an etcd that has more
-//! of them behind.
+//! The client creates *sentinel* watches on the same stream. They start at a compacted revision, so etcd cancels each of them.
+//!
+//! etcd serves the watches that are behind in rounds. A round first cancels the compacted watches, and then sends the next events of the others, all through one queue. So a watch has caught up if it gets no event between the cancellations of two sentinels. A round takes at most 512 watches, so this method can report the end too early if etcd has more watches that are behind.
 
 use bytes::Bytes;
 use tokio::sync::mpsc;
@@ -11,17 +10,17 @@ use tokio::sync::mpsc;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse};
 
-/// A revision that counts as compacted on every etcd. One that was never compacted has -1 as its compaction.
+/// A start revision that every etcd treats as compacted. An etcd that was never compacted has -1 as its compacted revision.
 const ALWAYS_COMPACTED: i64 = -2;
 
-/// The watches that follow one history.
+/// Creates sentinel watches for one history, and derives its progress from their cancellations.
 pub(super) struct Sentinel {
     key: Bytes,
-    /// The watch of the history.
+    /// The id of the history's own watch.
     watch_id: i64,
-    /// The header of a read before that watch.
+    /// The header of a linearizable read from before the watch was created. It becomes the header of the synthetic progress response.
     header: ResponseHeader,
-    /// No event has followed the last cancellation.
+    /// True if no event has arrived since the last sentinel was cancelled.
     is_quiet: bool,
 }
 
@@ -38,7 +37,7 @@ impl Sentinel {
         WatchRequest { request_union: Some(RequestUnion::CreateRequest(watch)) }
     }
 
-    /// Returns the response that a later release would have sent, if any.
+    /// Filters out the responses of the sentinel watches. Once two sentinels are cancelled with no event in between, returns a synthetic progress response, as a fixed etcd would have sent it.
     pub(super) fn translate(
         &mut self,
         response: WatchResponse,

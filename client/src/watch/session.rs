@@ -1,4 +1,4 @@
-//! Reads a watch on one member, and notices when that member fails.
+//! Reads one watch stream from one member, and detects that the member has failed or hangs.
 
 use std::future::pending;
 use std::time::Duration;
@@ -23,17 +23,15 @@ use crate::request::Try;
 
 /// The time without a response after which a member is probed.
 pub(super) const PROBE_INTERVAL: Duration = Duration::from_secs(2);
-/// The number of probes that other members may answer while a stream owes its progress. It doubles with each
-/// stream that is left so, because a member that is busy with a large revision looks the same.
+/// The number of probes that may succeed on other members, as behind a proxy, while the stream itself reports no progress. After that, the stream is abandoned. The limit doubles with each abandoned stream, because a healthy member that is busy with a large revision looks the same.
 pub(super) const PATIENCE: u32 = 2;
-/// The time without a response after which a history asks for its progress again. etcd drops such a request
-/// while a watch is behind, and serves those watches at this interval.
+/// The interval at which a history repeats its progress request. etcd drops such a request while the watch is still behind, and serves lagging watches at this same interval.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
 const PROGRESS_REQUEST: WatchRequest =
     WatchRequest { request_union: Some(RequestUnion::ProgressRequest(WatchProgressRequest {})) };
 
-/// A watch on one member.
+/// One watch stream on one member.
 pub(super) struct Session {
     pub(super) member: Try,
     pub(super) release: Release,
@@ -41,10 +39,10 @@ pub(super) struct Session {
     member_id: u64,
     /// The id of the watch in its stream.
     pub(super) watch_id: i64,
-    /// The header of a linearizable read just before the creation.
+    /// The header of the linearizable read that was made just before the watch was created.
     pub(super) header: ResponseHeader,
     pub(super) start_revision: i64,
-    /// The cluster lacks changes that the reader has seen.
+    /// True if the cluster lacks changes that earlier streams of this watch have delivered.
     pub(super) has_gone_back: bool,
     pub(super) ending: Ending,
     requests: mpsc::Sender<WatchRequest>,
@@ -52,28 +50,28 @@ pub(super) struct Session {
     undecoded: Undecoded,
 }
 
-/// The sign that a session has sent all past events.
+/// How the client detects that the stream of a history has delivered all past events.
 pub(super) enum Ending {
-    /// It is no history, and needs none.
+    /// The stream is an ordinary watch, which does not end.
     Never,
-    /// The answer to a progress request.
+    /// The history ends with the response to a progress request.
     Progress,
-    /// An event of the last revision. The session has the events of all keys: see [`history`](super::history).
+    /// The history ends with an event of the last revision. For that, the stream watches all keys: see [`history`](super::history).
     LastEvent,
-    /// The event of this revision, which has put the present value of the only key.
+    /// The history of a single key ends with the put at this revision, which set the key's current value.
     LastPut(i64),
+    /// The history ends once extra watches show that an old etcd has no more events for it.
     Sentinel(Sentinel),
 }
 
 impl Ending {
-    /// Returns the request that makes a quiet stream respond. `is_unconfirmed` says that another member has
-    /// answered its probe.
+    /// Returns a request that makes a quiet but healthy stream respond. `is_unconfirmed` is true if the probe was served by another member, and so says nothing about the stream's member.
     fn prompt(&self, release: Release, is_unconfirmed: bool) -> Option<WatchRequest> {
         match self {
             Ending::Never | Ending::Progress if !release.sends_progress_early() => {
                 Some(PROGRESS_REQUEST)
             }
-            // The refusal of an empty range shows that the stream is alive, and claims no progress.
+            // This release may send progress too early, so create a watch of an empty range instead. The server's rejection shows that the stream is alive, without claiming any progress.
             Ending::Never if is_unconfirmed => {
                 let empty = WatchCreateRequest::new(Keys::between([1], [1]));
                 Some(WatchRequest { request_union: Some(RequestUnion::CreateRequest(empty)) })
@@ -82,8 +80,7 @@ impl Ending {
         }
     }
 
-    /// Returns whether a stream that still owes its last put has moved past it. `etcd grpc-proxy` does that
-    /// when it merges a watch that is catching up into another client's.
+    /// Returns whether the stream has skipped the put at which its history should end. `etcd grpc-proxy` does that when it merges a watch that is still catching up into another client's watch.
     pub(super) fn is_skipped_by(&self, response: &WatchResponse) -> bool {
         let Ending::LastPut(put) = self else { return false };
         response.events.first().is_some_and(|event| event.revision().cast_signed() > *put)
@@ -102,10 +99,9 @@ impl Session {
         }
         let start_revision = request.start_revision;
 
-        // etcd measures a fragment again after each event that it adds, which takes 20 s for 2 MB of deletes.
-        // For one key, it sends at most 1,000 events at a time.
+        // Do not request fragments from etcd for a range. It measures a fragment again after each event that it adds, which takes 20 s for 2 MB of deletes. For a single key that is harmless, because it sends at most 1,000 events at a time.
         request.fragment = member.is_mokv() || request.range_end.is_empty();
-        // A periodic notification keeps its place among the events on every release.
+        // Where a requested progress can overtake events, use periodic notifications instead. They stay in order with the events on every release.
         request.progress_notify |= release.sends_progress_early();
 
         let (requests, receiver) = mpsc::channel(1);
@@ -131,7 +127,7 @@ impl Session {
         }
     }
 
-    /// Makes this the session of a history.
+    /// Turns this session into a history with the given end, and sends the first request that this end needs.
     pub(super) fn ending_with(self, ending: Ending) -> Session {
         let session = Session { ending, ..self };
         let first_request = match &session.ending {
@@ -143,8 +139,7 @@ impl Session {
         session
     }
 
-    /// Returns the next response or a part of it, or `None` if the stream ends or hangs, or a probe fails
-    /// within `limit`.
+    /// Returns the next response, or the next part of a large one. Returns `None` if the stream has ended or hangs, or if a probe does not succeed within `limit`.
     pub(super) async fn next(
         &mut self,
         key: &Bytes,
@@ -162,7 +157,7 @@ impl Session {
 
             let response = match &mut self.ending {
                 Ending::Sentinel(sentinel) => sentinel.translate(response, &self.requests),
-                // This is the refusal of the empty range.
+                // This is the server's rejection of the empty range that `prompt` has requested. It only shows that the stream is alive.
                 _ if response.created => Some(WatchResponse::default()),
                 _ => Some(response),
             };
@@ -172,6 +167,7 @@ impl Session {
         }
     }
 
+    /// Waits for the next encoded response, and probes the member while the stream is quiet. Returns `None` if the stream should be abandoned.
     async fn receive(
         &mut self,
         key: &Bytes,
@@ -179,7 +175,7 @@ impl Session {
         patience: &mut u32,
     ) -> Result<Option<Bytes>, WatchError> {
         let failed_probe = async {
-            // A large response may take long on a slow link, and the answer to a probe would wait behind it.
+            // Probe only while no bytes arrive. A large response may take long on a slow link, and the probe's response would be queued behind it.
             let transfer = &self.member.channel.transfer;
             let mut unanswered = 0;
             while unanswered <= *patience {
@@ -187,19 +183,23 @@ impl Session {
                 let prober = Try { channel: self.member.channel.separate(), ..self.member.clone() };
                 let answer = transfer.unless_silent(limit, probe(&prober, key.clone())).await;
                 let Some(Ok(header)) = answer else { return };
+
                 let is_unconfirmed = header.member_id != self.member_id;
                 if let Some(request) = self.ending.prompt(self.release, is_unconfirmed) {
                     let _ = self.requests.try_send(request);
                 }
 
-                // A watch of a future revision reports no progress.
+                // A watch that starts at a future revision reports no progress, even if it is healthy.
                 let is_owed = header.revision >= self.start_revision;
                 // `etcd grpc-proxy` can lose a watch of one key, while the member is healthy.
                 let may_be_lost = matches!(self.ending, Ending::LastPut(_));
-                unanswered += u32::from(is_owed && (is_unconfirmed || may_be_lost));
+                if is_owed && (is_unconfirmed || may_be_lost) {
+                    unanswered += 1;
+                }
             }
             *patience = patience.saturating_mul(2);
         };
+
         let keep_asking = async {
             if !matches!(self.ending, Ending::Progress) {
                 return pending().await;
@@ -209,14 +209,16 @@ impl Session {
                 let _ = self.requests.try_send(PROGRESS_REQUEST);
             }
         };
+
         let message = tokio::select! {
             message = self.responses.message() => message,
             () = failed_probe => Ok(None),
             never = keep_asking => never,
         };
+
         message.or_else(|status| {
             let failure = Failure::judge(&self.member.addr, &status);
-            // A revision that is too large for one message is so on every member.
+            // A revision that is too large for one message is too large on every member, so end the watch instead of moving it.
             let is_too_large = matches!(status.code(), Code::OutOfRange | Code::ResourceExhausted);
             match is_too_large && !failure.allows_retry(Intent::Read) {
                 true => Err(WatchError::Refused(failure.into_error(Intent::Read))),

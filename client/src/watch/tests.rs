@@ -1,4 +1,4 @@
-//! Tests a watch behind a proxy, whose probes reach any member, streams that break within a revision, and compactions.
+//! Tests watches in three situations: a proxy that routes probes to any member, streams that break within a revision, and compactions.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -66,7 +66,7 @@ async fn a_silent_stream_is_left_only_if_other_members_show_that_it_owes_progres
     }
 }
 
-/// Returns the deletes of a text such as `3a 3b 4a`, which has their revisions and keys.
+/// Parses a text such as `3a 3b 4a` into delete events. Each word is a revision followed by a key.
 fn deletes(text: &str) -> Vec<Event> {
     let delete = |word: &str| {
         let (revision, key) = word.split_at(1);
@@ -77,9 +77,7 @@ fn deletes(text: &str) -> Vec<Event> {
     text.split_whitespace().map(delete).collect()
 }
 
-/// Returns a client of a member with these streams. Each has its start, and responses that `|` separates.
-/// A `+` ends a fragment, and `<3` ends the watch as compacted at 3. All streams but the last break after their
-/// responses. Revisions before [`COMPACTED`] cannot be read.
+/// Returns a client of a fake member that serves these streams. Each has its expected start revision, and its responses, separated by `|`. A trailing `+` marks a fragment, and `<3` ends the watch as compacted at 3. All streams but the last break after their responses. Revisions before [`COMPACTED`] cannot be read.
 async fn scripted(streams: &[(i64, &str)]) -> Client {
     let response = |text: &str| match text.strip_prefix('<') {
         Some(first) => WatchResponse { compact_revision: first.parse().unwrap(), ..<_>::default() },
@@ -158,7 +156,7 @@ async fn read(streams: &[(i64, &str)], in_parts: bool) -> (Vec<Vec<Event>>, Opti
 async fn a_stream_that_breaks_within_a_revision_repeats_and_loses_nothing() {
     let streams = [
         (2, "2a 3a+|3b 3c+"),
-        // The next members divide the revision in other ways, and break before and after the known events.
+        // The next streams split the revision differently, and break both before and after the events that were already delivered.
         (3, "3a+"),
         (3, "3a 3b+|3c 3d+"),
         (3, "3a 3b 3c 3d|4a+"),

@@ -4,12 +4,10 @@
 //!   accepted --> [handshake] --hello--> [link]       messages, until it breaks
 //!                    |           \----> [push-pull]  one request, one reply
 //!                    |            \---> [tunnel]     gossip packets, until it breaks
-//!                    +--no hello in time, invalid, refused--> closed
+//!                    +--no hello in time, invalid, rejected--> closed
 //! ```
 //!
-//! A new link of a peer replaces its older one, because a peer dials only when the older one is
-//! broken. The dialer logs refusals, because it knows how often it retries. Only this end knows
-//! what is wrong with the dialer's certificate, so it logs that.
+//! A new link from a peer replaces that peer's older link, because a peer dials again only when its link is broken. The dialer warns about a rejected handshake, because it can rate-limit the warning across its retries. The exception is a rejected certificate: only the acceptor has the reason, so it logs the warning.
 
 use std::cell::{Cell, RefCell};
 use std::cmp::Reverse;
@@ -36,23 +34,22 @@ use crate::runtime::wait::within;
 use crate::runtime::{self, Listener, Priority, Timer};
 use crate::types::{Format, NodeId, Predecessor};
 
-/// The most connections without a hello. Beyond it, the oldest one of the address with the most is
-/// closed: peers have few, and send their hello at once.
+/// The most connections that have not sent their hello yet. At this limit, the acceptor closes the oldest one from the address that has the most. That spares real peers, which open few connections and send their hello immediately.
 pub const MAX_HANDSHAKES: usize = 64;
 
-/// The most incoming links. Further ones are refused.
+/// The most incoming links. Any more are rejected.
 pub const MAX_INBOUND_LINKS: usize = 128;
 
-/// The most incoming push-pulls at a time. Further ones are refused.
+/// The most concurrent incoming push-pulls (full exchanges of gossip state). Any more are rejected.
 pub const MAX_INBOUND_PUSH_PULLS: usize = 32;
 
 /// The pause after a failed accept, usually for lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// The shortest interval between warnings about refused certificates.
+/// The shortest interval between warnings about rejected certificates.
 const REFUSAL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Accepts connections and tracks the open ones.
+/// Accepts connections from peers, and tracks the open ones.
 pub(super) struct Acceptor {
     local: Rc<LocalNode>,
     links: Rc<Links>,
@@ -78,7 +75,7 @@ enum Role {
 }
 
 impl Acceptor {
-    /// Creates an acceptor. `links` redials a peer at once when that peer connects.
+    /// Creates an acceptor. When a peer connects, the acceptor makes the outgoing link to that peer in `links` redial immediately.
     pub(super) fn new(local: Rc<LocalNode>, links: Rc<Links>) -> Rc<Acceptor> {
         Rc::new(Acceptor {
             local,
@@ -117,6 +114,7 @@ impl Acceptor {
         }
     }
 
+    /// Registers a new connection, and spawns the task that performs its handshake and serves it.
     fn admit(self: &Rc<Self>, stream: Stream) {
         let connection = match PeerConnection::new(stream) {
             Ok(connection) => connection,
@@ -125,11 +123,13 @@ impl Acceptor {
                 return;
             }
         };
+
         self.make_room();
         let id = self.next_id.get();
         self.next_id.set(id + 1);
         let inbound = Inbound { connection: Rc::clone(&connection), role: Role::Handshake };
         self.inbound.borrow_mut().insert(id, inbound);
+
         let acceptor = Rc::clone(self);
         runtime::spawn(async move {
             let served = match acceptor.run_handshake(id, &connection).await {
@@ -139,7 +139,7 @@ impl Acceptor {
             };
             if let Err(cause) = served {
                 let remote = connection.remote();
-                // Anyone can send certificates, so one text stands for all causes.
+                // Anyone can send invalid certificates, so all causes share one rate limit.
                 if matches!(&cause, Broken::Io(it) if it.kind() == ErrorKind::PermissionDenied)
                     && acceptor.refused_certificates.borrow_mut().is_news("", Instant::now())
                 {
@@ -153,8 +153,7 @@ impl Acceptor {
         .detach();
     }
 
-    /// Runs [`shake_hands`](Acceptor::shake_hands) with little CPU time: TLS handshakes are
-    /// expensive, and anyone can ask for them.
+    /// Runs [`shake_hands`](Acceptor::shake_hands) in a task with a small CPU share. TLS handshakes are expensive, and anyone can start them, so they must not starve consensus.
     async fn run_handshake(
         self: &Rc<Self>,
         id: ConnectionId,
@@ -166,7 +165,7 @@ impl Acceptor {
         runtime::spawn_at(Priority::Handshakes, handshake).await
     }
 
-    /// Answers the hello of a connection. Returns it, unless the connection was refused.
+    /// Reads the connection's hello, and responds to it. Returns the hello, or `None` if the connection was rejected.
     async fn shake_hands(
         &self,
         id: ConnectionId,
@@ -182,21 +181,26 @@ impl Acceptor {
             }
             Err(error @ (HelloError::Foreign | HelloError::Code(_))) => return Err(error.into()),
         };
+
         let is_peer = match &self.local.tls {
             Some(tls) => connection.is_peer(tls, None).await,
             None => true,
         };
+
+        // The dialer may belong to the cluster that this one has replaced by a forced recovery. It is then fenced.
         let foreign =
             hello.foreign_dial(self.local.cluster.get(), connection.host()).filter(|_| is_peer);
         let predecessor = foreign.and_then(|dial| self.local.events.foreign_dial(dial));
+
         if is_peer && hello.purpose.refuses(hello.latest) {
-            // The replica names the member, and the step to take.
+            // The peer's release is too old. If it is a member, report it, so that the replica can log which member needs an upgrade.
             if hello.judge(self.local.node, self.local.cluster.get()).is_ok() {
                 self.local.events.peer_linked(hello.from, hello.latest);
             }
             self.answer(connection, VERSION_FOR_OUTDATED, Some(Refusal::Version), None).await?;
             return Ok(None);
         }
+
         let refusal = match (is_peer, predecessor) {
             (true, None) => self.assign_role(id, &hello).err(),
             (true, Some(_)) => Some(Refusal::Superseded),
@@ -205,7 +209,7 @@ impl Acceptor {
         self.answer(connection, PROTOCOL_VERSION, refusal, predecessor).await?;
         if let Some(refusal) = refusal {
             let remote = connection.remote();
-            tracing::debug!(%remote, from = %hello.from, ?refusal, "refused a peer");
+            tracing::debug!(%remote, from = %hello.from, refusal = ?refusal, "refused a peer");
             return Ok(None);
         }
         Ok(Some(hello))
@@ -225,7 +229,7 @@ impl Acceptor {
         }
     }
 
-    /// Gives a connection the role that its hello requests, or refuses it.
+    /// Assigns the role that the hello requests to a connection. Fails if the hello is not acceptable, or that role is at its limit.
     fn assign_role(&self, id: ConnectionId, hello: &Hello) -> Result<(), Refusal> {
         let judged = hello.judge(self.local.node, self.local.cluster.get());
         if let (Err(Refusal::NotMember), Some(cluster), Some(_)) = (judged, hello.cluster, hello.to)
@@ -233,6 +237,7 @@ impl Acceptor {
             self.local.events.named_by(cluster);
         }
         judged?;
+
         let mut inbound = self.inbound.borrow_mut();
         let (role, taken, limit) = match hello.purpose {
             Purpose::Link | Purpose::Express => {
@@ -250,10 +255,11 @@ impl Acceptor {
                 (Role::Tunnel, count(&inbound, |role| role == Role::Tunnel), MAX_TUNNELS)
             }
         };
+
         if taken >= limit {
             return Err(Refusal::Busy);
         }
-        // The connection may have been closed to make room while it sent its hello.
+        // The connection may have been evicted by the limit on handshakes while it was sending its hello.
         inbound.get_mut(&id).ok_or(Refusal::Busy)?.role = role;
         Ok(())
     }
@@ -282,13 +288,13 @@ impl Acceptor {
         latest: Format,
         connection: &PeerConnection,
     ) -> Broken {
-        // The peer is reachable, perhaps again, so dial it now.
+        // The peer is reachable, so redial it now if the outgoing link is waiting in its backoff.
         self.links.nudge(from);
         self.local.events.peer_linked(from, latest);
         self.read_messages(from, connection).await
     }
 
-    /// Passes on the messages of a link until it breaks.
+    /// Passes the messages of an incoming link to the server, until the link breaks.
     async fn read_messages(&self, from: NodeId, connection: &PeerConnection) -> Broken {
         connection.allow(MAX_FRAME_BYTES);
         let events = &self.local.events;
@@ -301,19 +307,22 @@ impl Acceptor {
                 }
             }
         };
+
         let watch = connection.watch(&self.local.timeout, || connection.send_keepalive());
         let broken = or(read, watch).await;
-        // A refused dial after the peer's last message shows that its process is dead.
+
+        // Redial immediately. If the peer's process has died, the dial is refused, and the server learns of the death without waiting for a timeout.
         self.links.nudge(from);
         broken
     }
 
-    /// Closes a connection if too many have sent no hello.
+    /// If `MAX_HANDSHAKES` connections are waiting for their hello, closes the oldest one from the address that has the most.
     fn make_room(&self) {
         let mut inbound = self.inbound.borrow_mut();
         if count(&inbound, |role| role == Role::Handshake) < MAX_HANDSHAKES {
             return;
         }
+
         let addr = |one: &Inbound| one.connection.origin();
         let waiting = || inbound.iter().filter(|(_, one)| one.role == Role::Handshake);
         let from = |ip: IpAddr| waiting().filter(|(_, other)| addr(other) == ip).count();

@@ -1,8 +1,6 @@
 //! A connection between two servers: reads frames, writes bytes, and detects a dead peer.
 //!
-//! Both ends send a keepalive in each second in which they sent nothing else. Both close the
-//! connection after five seconds or more without a byte. This detects a peer whose machine vanished, which
-//! sends no packet, and one whose process is frozen, whose kernel still acknowledges.
+//! Each end sends a keepalive in every second in which it has sent nothing else, and closes the connection after five seconds or more without a received byte. TCP alone would miss two failures: a machine that has vanished sends no reset, and the kernel of a frozen process still acknowledges.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -25,7 +23,7 @@ use crate::types::{ClusterId, PREVIOUS_RELEASE, Successor};
 /// The interval between keepalives on an idle connection.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The least interval between two reports of a frame that is still arriving.
+/// The shortest interval between two progress reports for a frame that is still arriving.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(25);
 
 /// The reason why a connection ended or could not be made.
@@ -60,6 +58,7 @@ pub(super) enum Broken {
     /// The release of the peer is too old.
     #[error("the peer runs a release before {PREVIOUS_RELEASE}")]
     Outdated,
+    /// The peer's cluster has replaced this server's cluster by a forced recovery.
     #[error("the peer refuses: it was forced into a new cluster, {}", .0.cluster)]
     Superseded(Successor),
     #[error("the peer refuses: {cause}")]
@@ -67,27 +66,25 @@ pub(super) enum Broken {
 }
 
 impl Broken {
-    /// Returns whether the machine answered a dial, but has no process at the port.
+    /// Returns whether the peer's machine refused the connection, which means that no process listens at that address.
     pub(super) fn is_refused_dial(&self) -> bool {
         use io::ErrorKind::{ConnectionRefused, NotFound};
         matches!(self, Broken::Connect(error) if matches!(error.kind(), ConnectionRefused | NotFound))
     }
 }
 
-/// A stream of frames. One task reads and one task writes; they may be the same. Dropping the
-/// connection closes it.
+/// A connection to a peer that carries frames. At most one task reads and one task writes; they may be the same task. Dropping the connection closes it.
 pub(super) struct PeerConnection {
     stream: RefCell<Stream>,
     inbox: RefCell<FrameReader>,
-    /// Bytes have arrived since the last check of [`watch`](PeerConnection::watch).
+    /// True if bytes have arrived since the last check of [`watch`](PeerConnection::watch).
     heard: Cell<bool>,
     /// `None` for a Unix socket.
     remote: Option<SocketAddr>,
 }
 
 impl PeerConnection {
-    /// Wraps a connected stream. It accepts only frames of a handshake until
-    /// [`allow`](PeerConnection::allow) raises the limit.
+    /// Wraps a connected stream. Until [`allow`](PeerConnection::allow) raises the limit, it accepts only frames as small as those of the handshake.
     ///
     /// # Errors
     /// When the stream is already broken.
@@ -102,7 +99,7 @@ impl PeerConnection {
     }
 
     /// Returns whether the other end has the certificate of a member, or needs none because the
-    /// connection is plaintext. Valid after the first frame.
+    /// connection is plaintext. The result is valid only after the first frame.
     pub(super) async fn is_peer(&self, tls: &Tls, dialed_host: Option<&str>) -> bool {
         let is_plaintext = !self.stream.borrow().is_encrypted();
         let certificate = self.stream.borrow().certificate().cloned();
@@ -128,7 +125,7 @@ impl PeerConnection {
         self.inbox.borrow_mut().set_limit(limit_bytes);
     }
 
-    /// Returns the next frame's body. Other tasks may run only after all frames of one read.
+    /// Returns the body of the next frame. It yields to other tasks only between reads of the socket, so all frames of one read are handled together.
     ///
     /// # Errors
     /// When the connection ended or received an invalid frame.
@@ -136,7 +133,7 @@ impl PeerConnection {
         self.next_frame_reporting(|_| {}).await
     }
 
-    /// Does the same. While the parts of a slow frame arrive, calls `report` with its age.
+    /// Works as `next_frame` does. While a frame arrives slowly, it also calls `report` periodically with the time since the frame began.
     pub(super) async fn next_frame_reporting(
         &self,
         report: impl Fn(Duration),
@@ -148,6 +145,7 @@ impl PeerConnection {
             if let Some(body) = frame {
                 return Ok(body);
             }
+
             if self.inbox.borrow().is_amid_frame() {
                 let age = began.get_or_insert_with(Instant::now).elapsed();
                 if age >= reported + PROGRESS_INTERVAL {
@@ -155,6 +153,7 @@ impl PeerConnection {
                     report(age);
                 }
             }
+
             // Let other tasks run, even if this peer always has more to send.
             runtime::yield_if_needed().await;
             if poll_fn(|cx| self.poll_receive(cx)).await? == 0 {
@@ -176,7 +175,7 @@ impl PeerConnection {
         poll_fn(|cx| self.poll_flush(cx)).await
     }
 
-    /// Writes at least one byte of `parts`, which must have some.
+    /// Writes at least one byte of `parts`, which must not all be empty.
     pub(super) fn poll_write(
         &self,
         cx: &mut Context<'_>,
@@ -194,8 +193,7 @@ impl PeerConnection {
         self.stream.borrow_mut().poll_flush(cx).map_err(Broken::Io)
     }
 
-    /// Sends a keepalive, unless the socket's send buffer is full. Only for an end that sends
-    /// nothing else.
+    /// Sends a keepalive, unless the socket's send buffer is full. Use it only on an end that sends nothing else, or the keepalive could land in the middle of another frame.
     ///
     /// # Errors
     /// When the connection ended.
@@ -209,8 +207,9 @@ impl PeerConnection {
         }
     }
 
-    /// Calls `beat` in each interval. Returns when the peer has been silent for `timeout` or `beat`
-    /// fails. An interval counts when its timer fires, so a stall of this process is no silence.
+    /// Calls `beat` once per keepalive interval. Returns when the peer has sent nothing for `timeout`, or `beat` fails.
+    ///
+    /// It counts timer ticks instead of elapsed time, so that a stall of this process is not mistaken for silence of the peer.
     pub(super) async fn watch(
         &self,
         timeout: &Cell<Duration>,
@@ -245,7 +244,7 @@ impl PeerConnection {
 
 impl Drop for PeerConnection {
     fn drop(&mut self) {
-        // Closing the file is not enough: the kernel keeps it open for a pending poll.
+        // Shut the socket down explicitly. Closing the descriptor is not enough, because the kernel keeps the socket open while a poll on it is pending.
         self.close();
     }
 }

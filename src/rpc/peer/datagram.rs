@@ -17,11 +17,11 @@ use crate::rpc::routes;
 use crate::runtime::wait::Signal;
 use crate::runtime::{self, Address, Timer, UdpSocket};
 
-/// The longest packet, in bytes. Encrypted, it fits an Ethernet frame without fragmentation.
+/// The longest packet, in bytes. After encryption it still fits into an Ethernet frame, so it is not fragmented.
 pub const MAX_PACKET_BYTES: usize = MAX_DATAGRAM_BYTES - OVERHEAD_BYTES;
 const MAX_DATAGRAM_BYTES: usize = 1472;
 
-/// The most packets that wait to be sent. Further ones are dropped; gossip tolerates loss.
+/// The most packets that wait to be sent. Any more are dropped, which gossip tolerates.
 pub const MAX_QUEUED_PACKETS: usize = 1024;
 
 /// The pause after a failed receive, so that a broken socket does not keep the core busy.
@@ -29,8 +29,9 @@ const RECEIVE_PAUSE: Duration = Duration::from_millis(100);
 
 /// The UDP sockets of a server, one for each of its addresses.
 pub(super) struct PacketSockets {
+    /// The socket that was bound at startup.
     first: Rc<UdpSocket>,
-    /// The future that receives from such a socket owns it.
+    /// The sockets at the server's other addresses. Each is owned by the future that receives from it, and closes with that future.
     further: RefCell<Vec<Weak<UdpSocket>>>,
     host: HostAddresses,
 }
@@ -53,7 +54,7 @@ impl PacketSockets {
         or(further, receive(local, &self.first)).await;
     }
 
-    /// Returns the sockets that can send. The first one stays open after the machine has lost its address.
+    /// Returns the sockets that can send. The first socket stays open even if the machine has lost its address, so it is then left out, unless it is the only one.
     pub(super) fn usable(&self) -> Vec<Rc<UdpSocket>> {
         let mut sockets = Vec::from_iter(self.further.borrow().iter().filter_map(Weak::upgrade));
         if sockets.is_empty() || self.host.current().contains(&self.first.local.ip()) {
@@ -62,20 +63,20 @@ impl PacketSockets {
         sockets
     }
 
-    /// Returns the first of the addresses `to` that a socket reaches, with the socket to send from.
+    /// Returns the first address in `to` that one of the sockets can reach, and the socket to send from.
     fn route(&self, to: &[Address]) -> Option<(Rc<UdpSocket>, SocketAddr)> {
         let sockets = self.usable();
         let route_to = |to: SocketAddr| Some((Rc::clone(sender(&sockets, to)?), to));
 
-        // A send that cannot succeed logs its error.
+        // If no socket can reach any address, use the first socket anyway, so that the failed send is logged.
         let mut addrs = to.iter().filter_map(Address::as_ip);
         addrs.clone().find_map(route_to).or_else(|| Some((Rc::clone(&self.first), addrs.next()?)))
     }
 }
 
-/// Returns the socket at the address from which the kernel routes to `to`, or else the first that reaches it.
+/// Returns the socket whose address the kernel would use as the source for `to`, or else the first socket that can reach `to`.
 ///
-/// The peer answers to the source of a packet, and routers may drop one from another network.
+/// The choice matters because the peer replies to the packet's source address, and routers may drop a packet whose source belongs to another network.
 fn sender(sockets: &[Rc<UdpSocket>], to: SocketAddr) -> Option<&Rc<UdpSocket>> {
     let reaching = sockets.iter().filter(|socket| socket.reaches(to));
     let source = if reaching.clone().count() > 1 { routes::source_for(to) } else { None };
@@ -101,7 +102,7 @@ impl PacketQueue {
     /// Queues a packet for the first of the addresses `to` that a socket reaches.
     ///
     /// # Panics
-    /// When it is over [`MAX_PACKET_BYTES`]. Gossip limits its packets to less.
+    /// When the packet is over [`MAX_PACKET_BYTES`]. Gossip limits its packets to less.
     pub(super) fn push(&self, to: Vec<Address>, packet: Bytes) {
         let length = packet.len();
         assert!(length <= MAX_PACKET_BYTES, "a packet of {length} bytes is over the limit");
@@ -138,7 +139,7 @@ impl PacketQueue {
                 self.send(&socket, to, &seal::seal(&key_ring, &local.timestamps, &packet)).await;
             }
             if local.allows_plaintext {
-                // The receiver may have no key yet.
+                // While a cluster changes over to TLS, the receiver may have no gossip key yet, so also send the packet in plaintext.
                 self.send(&socket, to, &packet).await;
             }
         }
@@ -169,7 +170,7 @@ async fn receive(local: &LocalNode, socket: &UdpSocket) {
                 Ok(packet) => local.events.packet(&from.to_string(), &packet),
                 Err(OpenError::Old) => tracing::debug!(%from, "dropped an old gossip packet"),
                 Err(cause) => {
-                    // Anyone can send such packets, so one text stands for all causes.
+                    // Anyone can send such packets, so all causes share one rate limit.
                     if refusals.is_news("", Instant::now()) {
                         tracing::warn!(%from, %cause, "dropped a gossip packet");
                     }
@@ -187,7 +188,7 @@ async fn receive(local: &LocalNode, socket: &UdpSocket) {
     }
 }
 
-/// Returns the gossip in a datagram.
+/// Decrypts a received datagram. If no key fits and this server allows plaintext, returns the datagram unchanged.
 fn opened(local: &LocalNode, bytes: &[u8]) -> Result<Vec<u8>, OpenError> {
     let key_ring = local.tls.as_ref().and_then(|tls| tls.key_ring()).ok_or(OpenError::Key);
     match key_ring.and_then(|key_ring| seal::open(&key_ring, &local.timestamps, bytes)) {
@@ -209,7 +210,7 @@ mod tests {
             sender(&sockets, ([127, 0, 0, 3], 8401).into()).unwrap().local.ip().to_string()
         };
 
-        // The kernel routes all of loopback from 127.0.0.1, although 127.0.0.2 has the longer common prefix.
+        // The kernel uses 127.0.0.1 as the source for every loopback address, even where 127.0.0.2 has the longer common prefix.
         let sources = runtime::block_on(Io::Epoll, async { [[2, 1], [9, 2]].map(source_among) });
         assert_eq!(sources.unwrap(), ["127.0.0.1", "127.0.0.9"]);
     }

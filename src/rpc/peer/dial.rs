@@ -14,11 +14,10 @@ use crate::runtime::wait::within;
 use crate::runtime::{Address, Socket};
 use crate::types::{Format, NodeId};
 
-/// Connects to one of the addresses of `target`, and shakes hands with server `to`, or with any
-/// server there if `None`.
+/// Connects to one of the addresses of `target`, and performs the handshake. The server there must have the id `to`, unless that is `None`.
 ///
 /// # Errors
-/// When the name does not resolve, or the peer does not answer in time, is no peer, or refuses.
+/// When the name does not resolve, or the other end does not respond in time, has no member's certificate, or rejects the handshake.
 pub(super) async fn call(
     local: &LocalNode,
     target: &str,
@@ -32,7 +31,7 @@ pub(super) fn hello(local: &LocalNode, purpose: Purpose, to: Option<NodeId>) -> 
     Hello { purpose, cluster: local.cluster.get(), from: local.node, to, latest: Format::LATEST }
 }
 
-/// Does the same as [`call`], with any hello.
+/// Works as [`call`] does, but sends the given hello.
 pub(super) async fn call_with(
     local: &LocalNode,
     target: &str,
@@ -46,7 +45,7 @@ pub(super) async fn call_with(
                 return Ok(connection);
             }
             Err(broken @ Broken::Superseded(_)) => return Err(broken),
-            // Another address may have a process behind it.
+            // Keep the earlier error. "Connection refused" would report the peer as dead, although its process may be running at the earlier address.
             Err(broken) if broken.is_refused_dial() && last.is_some() => {}
             Err(broken) => last = Some(broken),
         }
@@ -54,7 +53,7 @@ pub(super) async fn call_with(
     Err(last.expect("a name that resolves has an address"))
 }
 
-/// Tries TLS first, and plaintext only if this server also accepts it.
+/// Connects to one address. Tries TLS first, and falls back to plaintext only if this server's own listeners also accept plaintext.
 async fn call_at(
     local: &LocalNode,
     addr: &Address,
@@ -84,25 +83,28 @@ async fn connect(
     timeout: Duration,
     tls: Option<(&Tls, Option<&str>)>,
 ) -> Result<Rc<PeerConnection>, Broken> {
-    // This takes one round trip, and the handshake up to three.
+    // The TCP connect gets half of the timeout, because it takes one round trip, and the handshake up to three.
     let socket = Socket::connect(addr, timeout / 2).await.map_err(Broken::Connect)?;
     let connection = PeerConnection::new(match tls {
         Some((tls, host)) => Stream::encrypted(socket, tls.dial(host)),
         None => Stream::plaintext(socket),
     })?;
+
     let answer = within(timeout, shake_hands(&connection, hello)).await;
     let answer = answer.unwrap_or(Err(Broken::TimedOut(timeout)))?;
+
     let other = answer.cluster.filter(|theirs| hello.cluster.is_some_and(|ours| ours != *theirs));
-    // The acceptor compares the nodes first, but another cluster matters more.
+    // The acceptor checks the node id before the cluster id. If both differ, report the other cluster, which is the more serious problem.
     let refusal = match answer.refusal {
         Some(Refusal::Node) if other.is_some() => Some(Refusal::Cluster),
         refusal => refusal,
     };
+
     match (refusal, tls) {
         (Some(Refusal::Certificate), Some((tls, _))) => {
             Err(Broken::Untrusted(tls.peer_rule().requirement()))
         }
-        // Only a member may stop this server, or make it give its cluster up.
+        // Check the other end's certificate before acting on its response. Being fenced or told of another cluster can stop this server or make it leave its cluster, and only a member may cause that.
         (None | Some(Refusal::Superseded | Refusal::Cluster), Some((tls, host)))
             if !connection.is_peer(tls, host).await =>
         {

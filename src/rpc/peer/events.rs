@@ -6,36 +6,32 @@ use bytes::Bytes;
 
 use crate::types::{ClusterId, ForeignDial, Format, NodeId, Predecessor, Successor};
 
-/// Receives the events of the transport. No method may block or panic. The transport never calls
-/// them from inside a call of the transport, so they may call it. A server that is starting ignores most events.
+/// The server's callbacks for the events of the transport.
+///
+/// No method may block or panic. The transport never invokes them from within one of its own methods, so they may call the transport. Most have an empty default, because a server that is still starting ignores those events.
 pub trait PeerEvents: 'static {
     /// Handles a message from `from`, of 1 to [`MAX_FRAME_BYTES`](crate::rpc::peer::MAX_FRAME_BYTES). Messages of one link come in
     /// order. `body` may share a read buffer with other messages.
     fn message(&self, _from: NodeId, _body: Bytes) {}
-    /// Notes a further part of a message from `from`, whose first part came `since` ago. It is
-    /// called only for messages that take a while.
+    /// Called when another part of a slowly arriving message from `from` is received. `since` is the time since its first part.
     fn receiving(&self, _from: NodeId, _since: Duration) {}
-    /// Notes that no process listens at the address of `peer`.
+    /// Called when a dial to `peer` was refused, which means that no process listens at its address.
     fn dial_refused(&self, _peer: NodeId) {}
-    /// Notes that a dial for the link to `peer` has failed for another reason.
+    /// Called when a dial to `peer` has failed for a reason other than a refused connection or fencing.
     fn dial_failed(&self, _peer: NodeId) {}
-    /// Notes that the server at the address of `peer` is in a cluster that was forced from `peer`.
+    /// Called when the server at the address of `peer` belongs to a new cluster, which a forced recovery has created from the data of `peer`. This server's cluster has been replaced.
     fn superseded(&self, _peer: NodeId, _successor: Successor) {}
-    /// Notes a dial from another cluster. Returns the member that this server's cluster was forced
-    /// from, if the dialer is to learn of it.
+    /// Called when a member of another cluster dials this server. To fence the dialer, returns the member from whose data a forced recovery has created this server's cluster.
     fn foreign_dial(&self, _dial: ForeignDial) -> Option<Predecessor> {
         None
     }
-    /// Notes that the link to `peer` is up, so messages can be sent.
+    /// Called when the outgoing link to `peer` is up, so that messages can be sent.
     fn link_up(&self, _peer: NodeId) {}
-    /// Notes that the link to `peer` is down. Unsent messages are lost. The transport redials until
-    /// the peer is removed.
+    /// Called when the outgoing link to `peer` is down. Unsent messages are lost. The transport redials until the peer is removed.
     fn link_down(&self, _peer: NodeId) {}
-    /// Notes that `peer`, which knows formats up to `latest`, made a link to this server. Messages
-    /// on its earlier link may be lost.
+    /// Called when `peer` has opened a link to this server. Messages on its earlier link may have been lost. `latest` is the newest store format that the peer supports.
     fn peer_linked(&self, _peer: NodeId, _latest: Format) {}
-    /// Notes that a member of `cluster` dialed this server, which has no cluster. So the
-    /// configuration of that cluster contains this server.
+    /// Called when a member of `cluster` has dialed this server by its id, while this server has no cluster. That shows that the configuration of `cluster` contains this server.
     fn named_by(&self, _cluster: ClusterId) {}
     /// Handles a packet of up to [`MAX_PACKET_BYTES`](crate::rpc::peer::MAX_PACKET_BYTES). The sender's address is not verified.
     fn packet(&self, _from: &str, _bytes: &[u8]) {}

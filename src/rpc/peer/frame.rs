@@ -27,12 +27,10 @@ pub(super) const HEADER_BYTES: usize = 8;
 /// A frame with an empty body, whose checksum is 0.
 pub(super) const KEEPALIVE: [u8; HEADER_BYTES] = [0; HEADER_BYTES];
 
-/// The size of a read from the socket. Bodies share this buffer, so even the smallest message can
-/// keep this much memory in use.
+/// The size of one read from the socket. The bodies of frames are slices of this buffer, so even the smallest message can keep this much memory in use.
 const READ_BUFFER_BYTES: usize = 128 << 10;
 
-/// A record of this size is sent from the memory of its entry, and is not read for the frame's checksum. For a
-/// smaller one, combining the checksums would take longer than the copy.
+/// A log entry of at least this size is sent without a copy, and its stored checksum is combined into the frame's checksum instead of reading its bytes again. For a smaller entry, combining the checksums would take longer than the copy.
 pub(super) const SHARED_BYTES: usize = 4 << 10;
 
 /// The reason why a frame is invalid.
@@ -64,8 +62,9 @@ pub(super) fn append(out: &mut BytesMut, write: impl FnOnce(&mut BytesMut)) {
     });
 }
 
-/// Appends the header of a frame, and the head of its body that `write` writes. The records of the entries that
-/// `write` returns are the rest of the body. Returns those entries, which the caller must send next.
+/// Appends a frame whose body ends with log entries, without copying those entries.
+///
+/// `write` writes the first part of the body, and returns the entries that form the rest. The header's length and checksum cover both. Returns the entries, whose encoded records the caller must send next.
 ///
 /// # Panics
 /// When the body is over [`MAX_FRAME_BYTES`] or `write` removed bytes. Callers limit their
@@ -75,6 +74,7 @@ pub(super) fn append_head<'a>(
     write: impl FnOnce(&mut BytesMut) -> &'a [Entry],
 ) -> &'a [Entry] {
     let start = out.len();
+    // Reserve the header. It is filled in below, once the length and the checksum are known.
     out.put_slice(&KEEPALIVE);
     let entries = write(out);
     let head = out.get(start + HEADER_BYTES..).expect("a writer of a frame only appends");
@@ -105,7 +105,7 @@ pub(super) fn built(write: impl FnOnce(&mut BytesMut)) -> BytesMut {
 /// Splits received bytes into frames. A body that lies within one buffer is not copied.
 ///
 /// ```text
-///  buffer:  | filled: received, not yet split off | room: for the next read |
+///  buffer:  | filled: received, not yet split off | spare: for the next read |
 /// ```
 #[derive(Debug)]
 pub(super) struct FrameReader {
@@ -131,8 +131,7 @@ impl FrameReader {
         self.limit_bytes = limit_bytes;
     }
 
-    /// Returns the buffer for the next read, which is never empty. Call
-    /// [`next_frame`](FrameReader::next_frame) until it returns `None` first.
+    /// Returns the buffer for the next read, which is never empty. Before that, the caller must call [`next_frame`](FrameReader::next_frame) until it returns `None`.
     pub(super) fn room(&mut self) -> &mut [u8] {
         let chunk = READ_BUFFER_BYTES.min(HEADER_BYTES + self.limit_bytes);
         let missing = self.missing_bytes();
@@ -146,7 +145,7 @@ impl FrameReader {
         &mut self.buffer[self.filled..]
     }
 
-    /// Notes that `count` bytes were received into [`room`](FrameReader::room).
+    /// Records that `count` bytes were read into the buffer from [`room`](FrameReader::room).
     pub(super) fn received(&mut self, count: usize) {
         self.filled += count;
         assert!(self.filled <= self.buffer.len(), "more was received than there was room for");
@@ -174,12 +173,12 @@ impl FrameReader {
         Ok(Some(body))
     }
 
-    /// Returns true if a part of a frame has arrived.
+    /// Returns true if an incomplete frame is buffered.
     pub(super) fn is_amid_frame(&self) -> bool {
         self.filled > 0
     }
 
-    /// Returns how many more bytes the current frame or its header needs. The length was checked.
+    /// Returns how many more bytes the current frame or its header needs. `next_frame` must already have checked its length against the limit.
     fn missing_bytes(&self) -> usize {
         let needed = self.header().map_or(HEADER_BYTES, |(length, _)| {
             assert!(length <= self.limit_bytes, "room is asked for before the frame was checked");
@@ -206,7 +205,7 @@ mod tests {
         built(|out| out.put_slice(body))
     }
 
-    /// Reads `bytes` in pieces whose sizes cycle through `pieces`. Stops at the first error.
+    /// Feeds `bytes` to the reader in chunks whose sizes cycle through `pieces`. Stops at the first error.
     fn read_all(
         reader: &mut FrameReader,
         mut bytes: &[u8],

@@ -1,7 +1,6 @@
 //! The handshake of a peer connection.
 //!
-//! The dialer sends a hello and waits. The acceptor answers, and closes if it refuses. So an
-//! unknown server gets no data, and the dialer can log the cause of a refusal.
+//! The dialer sends a hello and waits. The acceptor responds, and closes the connection if it rejects the hello. So an unknown server gets no data, and the dialer can log why it was rejected.
 //!
 //! ```text
 //!  hello    0       4         6       7   8          16      24      32
@@ -9,16 +8,14 @@
 //!           | magic | version |purpose| F | cluster  | from  | to    |   cluster 0: none yet
 //!           +-------+---------+-------+---+----------+-------+-------+   to 0: any server
 //!              u32      u16      u8    u8     u64       u64     u64
-//!                                             F: the latest format that the sender knows
-//!  answer   0       4         6       7   8          16      24
+//!                                             F: the latest store format that the sender supports
+//!  response 0       4         6       7   8          16      24
 //!           +-------+---------+-------+---+----------+-------+
-//!           | magic | version |verdict| F | cluster  | node  |           of the acceptor
+//!           | magic | version |outcome| F | cluster  | node  |           of the acceptor
 //!           +-------+---------+-------+---+----------+-------+
 //! ```
 //!
-//! Magic and version of a hello, and the whole answer, have the same layout in every version. So
-//! two servers of different versions can report the mismatch. Only the refusal
-//! [`Superseded`](Refusal::Superseded) is longer: a [`Predecessor`] follows it.
+//! The magic and version of a hello, and the whole response, have the same layout in every protocol version. So two servers of different versions can report the mismatch. The only longer response is the rejection [`Superseded`](Refusal::Superseded), which a [`Predecessor`] follows.
 
 use bytes::{Buf, BufMut, BytesMut};
 use strum::VariantArray;
@@ -29,14 +26,13 @@ use crate::types::{ClusterId, ForeignDial, Format, NodeId, Predecessor, Successo
 /// The version of the peer protocol, which includes the messages of Raft and gossip.
 pub(super) const PROTOCOL_VERSION: u16 = 1;
 
-/// The version in the refusal of a release that knows no [`Format::AUTOMATIC`]. Such a server then logs a mismatch of
-/// versions, where it would log any new verdict as an unknown code.
+/// The protocol version in the response to a peer whose release is too old to support [`Format::AUTOMATIC`]. The old server then logs a version mismatch, which is understandable. It would log a new rejection code only as unknown.
 pub(super) const VERSION_FOR_OUTDATED: u16 = 2;
 
-/// The longest body of a hello or an answer in any version, in bytes.
+/// The longest body of a hello or a response in any version, in bytes.
 pub(super) const MAX_HELLO_BYTES: usize = 256;
 
-/// The bytes "MOKV", which tell peers from other programs.
+/// The bytes "MOKV", which distinguish peers from other programs.
 const MAGIC: u32 = u32::from_le_bytes(*b"MOKV");
 
 const HELLO_BYTES: usize = 32;
@@ -47,19 +43,18 @@ const ANSWER_BYTES: usize = 24;
 pub(super) enum Purpose {
     /// A long-lived link that carries messages from the dialer.
     Link,
-    /// One request and one reply.
+    /// A short connection for gossip's full state exchange: one request and one reply.
     PushPull,
     /// A long-lived connection that carries gossip packets from the dialer.
     Tunnel,
-    /// A second link, for messages that must overtake those of a busy one.
+    /// A second link to the same peer, for urgent messages that must overtake the backlog of a busy link.
     Express,
 }
 
 impl Purpose {
-    /// Returns whether a peer with this latest format is too old for such a connection.
+    /// Returns whether a peer whose latest store format is `latest` is too old for this kind of connection.
     ///
-    /// Only links are refused. A server that answered no push-pull would count as silent, and a recovery or a
-    /// bootstrap could then make a second cluster beside its own.
+    /// Only links are rejected. If push-pulls were rejected too, this server would look unreachable to the old peer, whose recovery or bootstrap could then create a second cluster beside this one.
     pub(super) fn refuses(self, latest: Format) -> bool {
         matches!(self, Purpose::Link | Purpose::Express) && latest < Format::AUTOMATIC
     }
@@ -75,46 +70,47 @@ pub(super) struct Hello {
     pub(super) from: NodeId,
     /// The server that the dialer wants to reach, or `None` for any server at this address.
     pub(super) to: Option<NodeId>,
-    /// The latest format that the dialer knows.
+    /// The latest store format that the dialer supports.
     pub(super) latest: Format,
 }
 
-/// The acceptor's answer to a hello.
+/// The acceptor's response to a hello.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Answer {
+    /// `None` if the acceptor has accepted the connection.
     pub(super) refusal: Option<Refusal>,
-    /// The acceptor's version.
+    /// The acceptor's protocol version.
     pub(super) version: u16,
     /// The acceptor's cluster.
     pub(super) cluster: Option<ClusterId>,
     /// The acceptor.
     pub(super) node: NodeId,
-    /// The latest format that the acceptor knows.
+    /// The latest store format that the acceptor supports.
     pub(super) latest: Format,
-    /// Present exactly if the refusal is [`Refusal::Superseded`].
+    /// The member from whose data the acceptor's cluster was recovered. Present if and only if the rejection is [`Refusal::Superseded`].
     pub(super) predecessor: Option<Predecessor>,
 }
 
-/// The reason why an acceptor refuses a dialer. The answer has its number.
+/// The reason why an acceptor rejects a dialer. The discriminant is the code on the wire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, VariantArray, strum::FromRepr)]
 pub(super) enum Refusal {
-    /// The versions differ.
+    /// The protocol versions differ.
     Version = 1,
     /// The clusters differ.
     Cluster = 2,
-    /// The dialer wants another server than the one at this address.
+    /// The dialer expects another server at this address.
     Node = 3,
     /// The acceptor has not joined a cluster, so it cannot check the dialer's.
     NotMember = 4,
     /// The acceptor has reached its limit of connections for this purpose.
     Busy = 5,
-    /// The dialer has the certificate of a client.
+    /// The dialer presented the certificate of a client, not of a member.
     Certificate = 6,
-    /// The acceptor's cluster was forced from the member that the dialer wants.
+    /// The dialer's cluster has been replaced: a forced recovery has created the acceptor's cluster from the member that the dialer expects.
     Superseded = 7,
 }
 
-/// The reason why a hello or an answer is invalid.
+/// The reason why a hello or its response is invalid.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub(super) enum HelloError {
     /// The magic or the length is wrong, or the dialer has no id.
@@ -125,7 +121,7 @@ pub(super) enum HelloError {
         "the dialer speaks version {0} of the peer protocol, this node version {PROTOCOL_VERSION}"
     )]
     Version(u16),
-    /// The purpose or verdict has an unknown value.
+    /// The purpose or the rejection code has an unknown value.
     #[error("unknown code {0} in the handshake")]
     Code(u8),
 }
@@ -149,7 +145,7 @@ impl Hello {
     /// Decodes the body of a connection's first frame.
     ///
     /// # Errors
-    /// When it is not a hello of this version. The acceptor answers only [`HelloError::Version`].
+    /// When the frame is not a hello of this protocol version. Only [`HelloError::Version`] gets a response; for other errors, the acceptor just closes the connection.
     pub(super) fn decode(mut bytes: &[u8]) -> Result<Hello, HelloError> {
         let version = decode_preamble(&mut bytes)?;
         if version != PROTOCOL_VERSION {
@@ -158,6 +154,7 @@ impl Hello {
         if bytes.len() != HELLO_BYTES - 6 {
             return Err(HelloError::Foreign);
         }
+
         let purpose = match bytes.get_u8() {
             1 => Purpose::Link,
             2 => Purpose::PushPull,
@@ -172,13 +169,12 @@ impl Hello {
         Ok(Hello { purpose, cluster, from, to, latest })
     }
 
-    /// Checks that server `node` of `cluster` may serve this dialer.
+    /// Checks whether the acceptor, server `node` of `cluster`, may serve this dialer.
     ///
-    /// A link carries Raft, so both ends must be in one cluster. New servers learn of their cluster
-    /// by gossip, so that is refused only between two different clusters.
+    /// A link carries Raft messages, so both ends must be in the same cluster. A new server discovers its cluster through gossip, so gossip connections are rejected only if the two ends are in different clusters.
     ///
     /// # Errors
-    /// The refusal to answer with.
+    /// The rejection to send to the dialer.
     pub(super) fn judge(&self, node: NodeId, cluster: Option<ClusterId>) -> Result<(), Refusal> {
         if self.to.is_some_and(|to| to != node) {
             return Err(Refusal::Node);
@@ -191,7 +187,7 @@ impl Hello {
         }
     }
 
-    /// Returns the dial, if a member of a cluster other than `ours` wants a link.
+    /// Describes the dialer if it is a member of a cluster other than `ours`, and asks for a link. Returns `None` otherwise.
     pub(super) fn foreign_dial(
         &self,
         ours: Option<ClusterId>,
@@ -217,12 +213,13 @@ impl Answer {
     /// Decodes the body of the acceptor's first frame, which may be of any version.
     ///
     /// # Errors
-    /// When it is not an answer.
+    /// When the frame is not a valid response.
     pub(super) fn decode(mut bytes: &[u8]) -> Result<Answer, HelloError> {
         let version = decode_preamble(&mut bytes)?;
         if bytes.len() < ANSWER_BYTES - 6 {
             return Err(HelloError::Foreign);
         }
+
         let code = bytes.get_u8();
         let refusal = match code {
             0 => None,
@@ -231,6 +228,7 @@ impl Answer {
         let latest = Format(bytes.get_u8());
         let cluster = some_unless_zero(bytes.get_u64_le()).map(ClusterId);
         let node = NodeId(bytes.get_u64_le());
+
         let predecessor = match (refusal == Some(Refusal::Superseded), bytes.is_empty()) {
             (true, false) => Some(Predecessor::from_bytes(bytes).ok_or(HelloError::Foreign)?),
             (false, true) => None,
@@ -239,19 +237,19 @@ impl Answer {
         Ok(Answer { refusal, version, cluster, node, latest, predecessor })
     }
 
-    /// Returns the acceptor's cluster, if it has replaced that of the dialer.
+    /// Returns the acceptor's cluster, if that has replaced the dialer's cluster by a forced recovery.
     pub(super) fn successor(&self) -> Option<Successor> {
         Some(Successor { cluster: self.cluster?, predecessor: self.predecessor? })
     }
 
-    /// Describes the refusal for the dialer's log.
+    /// Describes the rejection for the dialer's log.
     pub(super) fn explain(&self, refusal: Refusal) -> String {
         match refusal {
             Refusal::Version => format!(
                 "it speaks version {} of the peer protocol, this node version {PROTOCOL_VERSION}",
                 self.version
             ),
-            // Either server may have the data that counts, so the text must not advise deleting any.
+            // Either server may have the only valid data, so the message must not advise deleting any.
             Refusal::Cluster | Refusal::Superseded => match self.cluster {
                 Some(theirs) => format!(
                     "it belongs to another cluster, {theirs}; correct the address, or stop the \

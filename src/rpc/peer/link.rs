@@ -1,15 +1,14 @@
 //! An outgoing link: dials a peer until the link is removed, and writes the messages for it.
 //!
 //! ```text
-//!            +------------------ after a pause, or a nudge ------------------+
+//!            +------------ after the backoff, or earlier on request ---------+
 //!            v                                                               |
 //!        [dialing] --resolve, connect, hello, accepted--> [up] --broken--> [down]
 //!            |                                                               ^
 //!            +---------------------------- failed ---------------------------+
 //! ```
 //!
-//! A changed target interrupts the current step. A removed link first sends its queued messages,
-//! for at most a second: the last one may tell the peer that it was removed.
+//! A change of the peer's address interrupts the current step. A removed link first sends its queued messages, for at most a second, because the last one may inform the peer that it was removed.
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -32,20 +31,20 @@ use crate::types::{Entry, NodeId};
 /// The time that a removed link has to send its queued messages.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A link that was up for this long resets the backoff, and is dialed again at once.
+/// A link that stayed up for this long resets its backoff, so it is redialed immediately when it breaks.
 const PROVEN: Duration = Duration::from_millis(200);
 
-/// The link to one peer. Its task runs [`run`](Link::run).
+/// The outgoing link to one peer. A dedicated task executes [`run`](Link::run).
 pub(super) struct Link {
     local: Rc<LocalNode>,
-    /// Only a [`Purpose::Link`] reports its state.
+    /// Only a [`Purpose::Link`] reports to the server when it goes up or down. The second link for urgent messages does not.
     purpose: Purpose,
     peer: NodeId,
     /// The `host:port` of the peer, or `None` once the link is removed.
     target: RefCell<Option<String>>,
     /// Raised when `target` changes.
     retargeted: Signal,
-    /// Raised to end the current pause and dial at once.
+    /// Raised to end the current backoff and dial immediately.
     nudged: Signal,
     outbox: Outbox,
 }
@@ -85,7 +84,7 @@ impl Link {
         self.outbox.is_busy()
     }
 
-    /// Ends the current pause between attempts.
+    /// Ends the current backoff, so that a link which is down dials again immediately.
     pub(super) fn nudge(&self) {
         self.nudged.raise();
     }
@@ -108,6 +107,7 @@ impl Link {
         let mut failures = FailureLog::default();
         loop {
             let Some(target) = self.target() else { return };
+            // `ended` is `None` if the peer's address has changed, in which case the next dial needs no backoff.
             let ended = match self.until_retargeted(self.dial(&target)).await {
                 None => None,
                 Some(Err(_)) if self.purpose == Purpose::Express => Some(()),
@@ -118,6 +118,7 @@ impl Link {
                         _ if broken.is_refused_dial() => events.dial_refused(self.peer),
                         _ => events.dial_failed(self.peer),
                     }
+
                     let peer = self.peer;
                     let cause = broken.to_string();
                     if failures.is_news(&cause, Instant::now()) {
@@ -135,6 +136,7 @@ impl Link {
                     ended
                 }
             };
+
             if ended.is_some() {
                 self.pause(backoff.next_pause()).await;
             }
@@ -149,7 +151,7 @@ impl Link {
         call(&self.local, target, self.purpose, Some(self.peer)).await
     }
 
-    /// Serves the link while it is up. Returns `None` if a changed target ended it.
+    /// Serves the link while it is up. Returns `None` if it ended because the peer's address changed or the link was removed.
     async fn serve(&self, connection: &PeerConnection) -> Option<()> {
         self.outbox.open();
         if self.purpose == Purpose::Express {
@@ -157,11 +159,13 @@ impl Link {
             self.outbox.clear();
             return ended.map(drop);
         }
+
         tracing::info!(peer = %self.peer, remote = %connection.remote(), "a link to a peer is up");
         self.local.events.link_up(self.peer);
         let ended = self.until_retargeted(self.exchange(connection)).await;
+
         self.outbox.close();
-        // Before the flush, so that it never follows the `link_up` of this peer's next link.
+        // Report this before the flush. During the flush, a new link to the same peer could come up, and a late `link_down` would contradict its `link_up`.
         self.local.events.link_down(self.peer);
         match &ended {
             Some(cause) => tracing::warn!(peer = %self.peer, %cause, "a link to a peer is down"),
@@ -194,7 +198,7 @@ impl Link {
     }
 
     async fn pause(&self, pause: Duration) {
-        // Only nudges from now on shorten the pause.
+        // Discard an earlier request to reconnect, so that only a new one shortens this pause.
         self.nudged.lower();
         self.until_retargeted(within(pause, self.nudged.wait())).await;
     }
@@ -209,7 +213,7 @@ impl Link {
     }
 }
 
-/// Reads from the acceptor of a link, which may send only keepalives.
+/// Reads from an outgoing link until it breaks. The acceptor may send only keepalives on it.
 async fn read_keepalives(connection: &PeerConnection) -> Broken {
     loop {
         match connection.next_frame().await {

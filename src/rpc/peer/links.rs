@@ -17,7 +17,7 @@ pub(super) struct Links {
     local: Rc<LocalNode>,
     purpose: Purpose,
     table: RefCell<BTreeMap<NodeId, Running>>,
-    /// Once true, no link is created.
+    /// Set at shutdown. After that, no new link is created.
     closed: Cell<bool>,
 }
 
@@ -49,7 +49,7 @@ impl Links {
         self.table.borrow_mut().insert(peer, Running { link, task });
     }
 
-    /// Creates a link to `peer` with the address that it has in `others`, unless there is one.
+    /// Creates a link to `peer` at the address that it has in the table `others`, unless this table already has one.
     pub(super) fn mirror(&self, peer: NodeId, others: &Links) {
         if !self.table.borrow().contains_key(&peer)
             && let Some(target) = others.table.borrow().get(&peer).and_then(|it| it.link.target())
@@ -58,7 +58,7 @@ impl Links {
         }
     }
 
-    /// Returns whether the link to `peer` has lately carried many bytes.
+    /// Returns whether the link to `peer` has recently carried so many bytes that a new message may be delayed.
     pub(super) fn is_busy(&self, peer: NodeId) -> bool {
         self.table.borrow().get(&peer).is_some_and(|running| running.link.is_busy())
     }
@@ -87,7 +87,7 @@ impl Links {
         }
     }
 
-    /// Dials all peers whose link is down at once.
+    /// Makes every link that is down dial immediately.
     pub(super) fn nudge_all(&self) {
         for running in self.table.borrow().values() {
             running.link.nudge();

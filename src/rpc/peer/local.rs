@@ -12,24 +12,24 @@ use crate::rpc::tls::Tls;
 use crate::runtime::{self, Priority, Task};
 use crate::types::{ClusterId, NodeId};
 
-/// This server, as its peers see it.
+/// This server's identity and the settings that all its peer connections share.
 pub(super) struct LocalNode {
     pub(super) node: NodeId,
+    /// The random seed for the jitter of reconnects.
     pub(super) seed: u64,
     /// `None` until this server has joined or bootstrapped a cluster.
     pub(super) cluster: Cell<Option<ClusterId>>,
     pub(super) tls: Option<Arc<Tls>>,
-    /// A listener accepts plaintext, so this server may also send it.
+    /// True if one of this server's listeners accepts plaintext. It may then also send plaintext.
     pub(super) allows_plaintext: bool,
     pub(super) names: Names,
     pub(super) timestamps: Timestamps,
-    /// The limit for a handshake, and for the silence on a connection.
+    /// The timeout of a handshake, and the idle timeout of a connection.
     pub(super) timeout: Cell<Duration>,
     pub(super) events: Rc<dyn PeerEvents>,
 }
 
-/// Spawns a task that starts after the caller has returned. A task that starts at once could call
-/// back into the caller of the transport.
+/// Spawns a task that starts only after the caller has returned. A task that started immediately could invoke a callback of the server while the server is still inside a call to the transport.
 pub(super) fn spawn_later(task: impl Future<Output = ()> + 'static) -> Task<()> {
     runtime::spawn_at(Priority::Consensus, task)
 }

@@ -15,21 +15,13 @@
 //!   +--------+                               +--------+
 //! ```
 //!
-//! Each connection begins with a handshake (`hello`), in which the acceptor may refuse. All data on
-//! it is split into frames (`frame`) with a length and a checksum. The transport never resends a
-//! message, because Raft and gossip tolerate loss. A link delivers messages whole and in order.
-//! While it is up, only messages that `send` reported as dropped are lost.
+//! Each connection begins with a handshake (`hello`), in which the acceptor may reject the dialer. All data is split into frames (`frame`) with a length and a checksum. The transport never resends a message, because Raft and gossip tolerate loss. A link delivers messages whole and in order. While it is up, the only lost messages are those that `send` has reported as dropped.
 //!
-//! While a link carries many bytes, urgent messages take a second connection, because nothing
-//! overtakes bytes in the kernel's buffer. Until that is up, the parts of a
-//! long message count as contact.
+//! While a link is busy with bulk data, urgent messages such as heartbeats use a second connection, because nothing can overtake the bytes in the kernel's socket buffer. Until that connection is up, the receiver counts each arriving part of a long message as contact from the sender.
 //!
-//! With TLS, connections are mutually authenticated, and packets are encrypted with a shared key
-//! (`seal`). Without it there is no encryption and no authentication: only members may reach the
-//! port. A server without a gossip key sends its packets over TCP (`tunnel`).
+//! With TLS, connections are mutually authenticated, and packets are encrypted with a shared key (`seal`). Without TLS there is no encryption and no authentication, so the network must keep everyone but the members away from the port. A server without a gossip key sends its packets over TCP (`tunnel`).
 //!
-//! A peer's address is the text that it advertises: `host:port` or `unix://path`. Each server resolves
-//! it for itself (`names`), so a member's own view of its name decides nothing.
+//! A peer's address is the text that it advertises: `host:port` or `unix://path`. Each server resolves that text itself (`names`), so it does not matter what a member's name resolves to on that member.
 //!
 //! The transport runs on the executor that started it.
 

@@ -1,5 +1,4 @@
-//! Resolves the addresses that peers advertise. A name keeps its last addresses while it does not
-//! resolve, so a cluster outlasts its name servers.
+//! Resolves and caches the addresses that peers advertise. If a lookup fails, the name keeps its last addresses, so that the cluster keeps working while DNS is down.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -14,11 +13,11 @@ use crate::rpc::lookup;
 use crate::runtime::wait::within;
 use crate::runtime::{self, Address};
 
-/// The longest wait for a lookup of a name whose earlier addresses are known.
+/// How long a dial waits for a lookup before it falls back to the cached addresses.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
-/// The age at which the addresses for packets are looked up again. A dial always does that.
+/// The age at which cached addresses are looked up again before they are used for UDP packets. A dial always makes a new lookup.
 const MAX_AGE: Duration = Duration::from_secs(30);
-/// The most names. One more clears them all.
+/// The most cached names. At this limit, the whole cache is cleared.
 const MAX_NAMES: usize = 1024;
 
 #[derive(Default)]
@@ -30,7 +29,7 @@ pub(super) struct Names {
 #[derive(Default)]
 struct Name {
     prefers_ipv4: bool,
-    /// The one that was last dialed with success comes first.
+    /// The last resolved addresses. The one that was last dialed successfully comes first.
     addrs: RefCell<Vec<SocketAddr>>,
     /// The error of the last lookup.
     error: RefCell<Option<String>>,
@@ -40,13 +39,12 @@ struct Name {
 }
 
 impl Names {
-    /// Creates an empty table. With `prefers_ipv4`, a name's IPv6 addresses come last until only they answer.
-    /// Packets get no error, so they would be lost for good in a firewall that admits only IPv4.
+    /// Creates an empty cache. With `prefers_ipv4`, a name's IPv6 addresses come last, unless a dial has succeeded only over IPv6. UDP packets get no error, so a firewall that admits only IPv4 would drop them silently forever.
     pub(super) fn new(prefers_ipv4: bool) -> Names {
         Names { names: RefCell::default(), prefers_ipv4 }
     }
 
-    /// Returns the current addresses of `target`, or else its last ones.
+    /// Looks up `target`, and returns its addresses. Returns the cached addresses if the lookup fails or is slow.
     pub(super) async fn resolve(&self, target: &str) -> io::Result<Vec<Address>> {
         if let Some(addr) = literal(target) {
             return Ok(vec![addr]);
@@ -62,7 +60,7 @@ impl Names {
         name.addresses().ok_or_else(|| io::Error::other(error()))
     }
 
-    /// Returns the addresses of `target` without waiting, if they are known.
+    /// Returns the cached addresses of `target`, if there are any, without waiting. Refreshes old ones in the background.
     pub(super) fn known(&self, target: &str) -> Option<Vec<Address>> {
         if let Some(addr) = literal(target) {
             return Some(vec![addr]);
@@ -74,7 +72,7 @@ impl Names {
         name.addresses()
     }
 
-    /// Notes that a peer has answered at this address of `target`.
+    /// Records that a dial to this address of `target` has succeeded, so that it is tried first from now on.
     pub(super) fn prefer(&self, target: &str, addr: &Address) {
         if let Some(name) = self.names.borrow().get(target) {
             name.addrs.borrow_mut().sort_by_key(|known| Some(*known) != addr.as_ip());
@@ -97,7 +95,7 @@ impl Name {
         (!addrs.is_empty()).then(|| addrs.iter().copied().map(Address::Ip).collect())
     }
 
-    /// Starts a lookup unless one runs. Returns a token that is cancelled at its end.
+    /// Starts a lookup, unless one is already running. Returns a token that is cancelled when the lookup ends.
     fn look_up(self: &Rc<Self>, target: &str) -> CancellationToken {
         if let Some(running) = &*self.lookup.borrow() {
             return running.clone();

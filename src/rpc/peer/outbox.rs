@@ -1,13 +1,11 @@
-//! The send buffer of a link: a queue of parts, with a limit.
+//! The bounded send buffer of a link: a queue of byte slices, called parts, that are written with vectored I/O.
 //!
 //! ```text
 //!  send() --> [ queued ] --split off--> [ part | part | part ] --one vectored write--> socket
 //!     `--- the record of a large entry ------------^
 //! ```
 //!
-//! `send` only appends. So all messages of one turn of the executor leave in one write, and `queued` grows
-//! while a write waits for the socket. A large record is not copied: its part shares the memory of the entry.
-//! It counts against the limit all the same, because the log may drop the entry meanwhile.
+//! `send` only appends. So all messages that are sent before the task yields leave in one write, and `queued` keeps growing while a write waits for the socket. A large log entry is not copied: its part shares the entry's memory. It still counts against the limit, because the log may drop the entry in the meantime, and this buffer then keeps it alive.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -24,19 +22,18 @@ use super::frame::{self, KEEPALIVE, SHARED_BYTES};
 use crate::runtime::wait::Signal;
 use crate::types::Entry;
 
-/// The most bytes that wait for a slow peer before messages are dropped. A message that finds fewer
-/// is queued whole, so the buffers hold at most this and one frame.
+/// The most bytes that wait for a slow peer before messages are dropped. Below this limit, a message is always queued whole, so the buffer holds at most this plus one frame.
 pub const MAX_LINK_BUFFER_BYTES: usize = 32 << 20;
 
-/// The memory of a copied part up to this size is used again. That of a larger burst is freed.
+/// A buffer of copied messages up to this size is reused after its write. A larger one is freed, so that one burst does not hold memory forever.
 const KEPT_BUFFER_BYTES: usize = 2 << 20;
 
-/// The most parts of one write.
+/// The most slices in one vectored write.
 const MAX_WRITTEN_PARTS: usize = 64;
 
-/// A link is busy once it takes this many bytes in an interval of keepalives: 100 ms at 10 Mbit/s.
+/// A link counts as busy once it has this many bytes written or queued within one keepalive interval. At 10 Mbit/s, they take 100 ms.
 const BUSY_BYTES: usize = 128 << 10;
-/// The number of intervals for which it then counts as busy, because the kernel may still hold them.
+/// The number of keepalive intervals for which a link stays busy after such a write, because the kernel's buffer may still hold the bytes.
 const BUSY_INTERVALS: u32 = 5;
 
 /// The send buffer of a link. Closed and empty while the link is down.
@@ -47,20 +44,20 @@ pub(super) struct Outbox {
     filled: Signal,
     /// The bytes written since the last call of [`keep_alive`](Outbox::keep_alive).
     written_bytes: Cell<usize>,
-    /// The number of such calls until the link is no longer busy.
+    /// The number of keepalive intervals until the link no longer counts as busy.
     busy_intervals: Cell<u32>,
 }
 
 #[derive(Debug, Default)]
 struct Buffers {
     open: bool,
-    /// Messages are being dropped. Used to log only the first one.
+    /// True while messages are being dropped, so that only the first drop is logged.
     dropping: bool,
-    /// The copied bytes that follow the parts.
+    /// The newest messages, copied into one buffer. They are written after `parts`.
     queued: BytesMut,
     /// The bytes to write next. No part is empty, and the first may be partly written.
     parts: VecDeque<Bytes>,
-    /// The size of the parts.
+    /// The total size of `parts`.
     parts_bytes: usize,
 }
 
@@ -71,7 +68,7 @@ pub(super) enum Pushed {
     Queued,
     /// The link is down, so the message was dropped.
     Down,
-    /// The buffer is full, so the message was dropped: the first since it had space.
+    /// The buffer is full, so the message was dropped. It is the first drop since the buffer was last drained.
     DroppedFirst,
     /// The buffer is still full, so the message was dropped.
     Dropped,
@@ -94,14 +91,15 @@ impl Outbox {
         self.filled.lower();
     }
 
-    /// Queues a message: the bytes that `write` appends, at least one, and the entries that it returns.
+    /// Queues a message. It consists of the bytes that `write` appends, followed by the entries that `write` returns, and must not be empty.
     pub(super) fn push<'a>(&self, write: impl FnOnce(&mut BytesMut) -> &'a [Entry]) -> Pushed {
         let mut buffers = self.buffers.borrow_mut();
         if !buffers.open {
             return Pushed::Down;
         }
         if buffers.len() >= MAX_LINK_BUFFER_BYTES {
-            let first = !mem::replace(&mut buffers.dropping, true);
+            let first = !buffers.dropping;
+            buffers.dropping = true;
             return if first { Pushed::DroppedFirst } else { Pushed::Dropped };
         }
 
@@ -115,13 +113,13 @@ impl Outbox {
         Pushed::Queued
     }
 
-    /// Returns whether a new message may have to wait for earlier ones.
+    /// Returns whether the link carries so much data that a new message may be delayed behind earlier ones.
     pub(super) fn is_busy(&self) -> bool {
         self.busy_intervals.get() > 0
             || self.written_bytes.get() + self.buffers.borrow().len() >= BUSY_BYTES
     }
 
-    /// Queues a keepalive, unless bytes were written since the last call or are waiting.
+    /// Queues a keepalive, unless bytes were written since the last call or are waiting. Also updates the busy state, so call it once per keepalive interval.
     pub(super) fn keep_alive(&self) {
         let written_bytes = self.written_bytes.take();
         self.busy_intervals.update(|left| match written_bytes {
@@ -185,7 +183,7 @@ impl Buffers {
         self.push_part(record.clone());
     }
 
-    /// Makes a part of the copied bytes, if there are any.
+    /// Moves the bytes in `queued`, if there are any, to the end of `parts`.
     fn end_part(&mut self) {
         let copied = match self.queued.len() {
             0 => return,
@@ -200,7 +198,7 @@ impl Buffers {
         self.parts.push_back(part);
     }
 
-    /// Adds the copied bytes to the next write, if that has room. Returns true if there are bytes to write.
+    /// Moves `queued` into `parts`, if the next vectored write can take another slice. Returns true if there are bytes to write.
     fn refill(&mut self) -> bool {
         if self.parts.len() < MAX_WRITTEN_PARTS {
             self.end_part();
@@ -212,7 +210,7 @@ impl Buffers {
         self.parts.iter().take(MAX_WRITTEN_PARTS).map(|part| IoSlice::new(part)).collect()
     }
 
-    /// Drops the bytes that a write has taken.
+    /// Removes the first `written` bytes, which the socket has accepted.
     fn advance(&mut self, mut written: usize) {
         self.parts_bytes -= written;
         while let Some(part) = self.parts.pop_front_if(|part| part.len() <= written) {

@@ -1,5 +1,4 @@
-//! Checks that a port is free. The runtime binds with SO_REUSEPORT, so a second process on the same
-//! address would not fail, but silently receive half of the connections.
+//! Checks that a port is free. The runtime binds with SO_REUSEPORT, so without this check, a second process on the same address would not fail, but would silently receive half of the connections.
 
 use std::io::{self, ErrorKind};
 use std::net::{SocketAddr, TcpStream};
@@ -9,13 +8,12 @@ use socket2::Type;
 
 use crate::runtime::bound;
 
-/// The time limit for a local listener to accept. A timeout counts as a listener.
+/// The timeout of the test connection. If it expires, the port counts as taken.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns true if a process listens on the TCP address, or if that cannot be ruled out.
 ///
-/// An exclusive bind alone cannot tell. It also fails for connections in TIME_WAIT after a restart,
-/// which a shared bind tolerates. So if the bind fails, this function tries to connect.
+/// A failed exclusive bind does not prove that. It also fails if only connections in TIME_WAIT are left from before a restart, which a shared bind tolerates. So if the bind fails, this function tries to connect.
 ///
 /// # Errors
 /// When the address cannot be bound for another reason, for example because it is not local.

@@ -1,9 +1,8 @@
-//! Push-pull: two servers exchange their full gossip state in one request and one reply. Servers
-//! join this way, because the state does not fit a packet.
+//! Gossip's push-pull, as in memberlist: two servers exchange their full state over TCP, in one request and one reply. A server joins the gossip this way, because the full state does not fit into a UDP packet.
 //!
 //! ```text
 //!   dialer    --hello-->             --request-->            --close-->
-//!   acceptor             <--answer--              <--reply--             (or closes, to decline)
+//!   acceptor            <--response--             <--reply--             (or closes, to decline)
 //! ```
 
 use bytes::{BufMut, Bytes};
@@ -19,7 +18,7 @@ use crate::types::StateRequest;
 /// The longest request or reply, in bytes.
 pub const MAX_PUSH_PULL_BYTES: usize = 1 << 20;
 
-/// The most outgoing push-pulls at a time. Further ones fail at once.
+/// The most concurrent outgoing push-pulls. Any more fail immediately.
 pub const MAX_OUTGOING_PUSH_PULLS: usize = 32;
 
 /// Sends `request` to the server at `to` and returns its reply.
@@ -59,6 +58,7 @@ pub(super) async fn serve(local: &LocalNode, connection: &PeerConnection) -> Res
             );
             return Ok(());
         }
+
         connection.write_all(frame::built(|out| out.put_slice(&reply))).await?;
         // The dialer closes first, so that TIME_WAIT is on its side and not on this port.
         match connection.next_frame().await {
@@ -72,7 +72,11 @@ pub(super) async fn serve(local: &LocalNode, connection: &PeerConnection) -> Res
 
 async fn exchange(local: &LocalNode, to: &str, request: &[u8]) -> Result<Bytes, Broken> {
     let mut hello = hello(local, Purpose::PushPull, None);
-    hello.cluster.take_if(|_| StateRequest::is_in(request));
+    // Servers of any two clusters may exchange a `StateRequest`, so omit the cluster id, for which the acceptor could reject the hello.
+    if StateRequest::is_in(request) {
+        hello.cluster = None;
+    }
+
     let connection = call_with(local, to, &hello).await?;
     connection.allow(MAX_PUSH_PULL_BYTES);
     let timeout = local.timeout.get();

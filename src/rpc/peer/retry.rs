@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 use crate::prng::Prng;
 use crate::rpc::failure_log::FailureLog;
 
-/// The first pause, before jitter. A dying process may close its links just before its port.
+/// The first pause, before jitter. It is tiny because a dying process may close its links just before its port, and the next dial should promptly find the port closed.
 const MIN_PAUSE_MS: u64 = 1;
 
 /// The longest pause, before jitter.
 const MAX_PAUSE_MS: u64 = 1000;
 
-/// The pauses between attempts. They double, and jitter keeps servers from retrying in step.
+/// Exponential backoff between dials. Jitter keeps servers from retrying at the same time.
 #[derive(Debug)]
 pub(super) struct Backoff {
     pause_ms: u64,
@@ -39,8 +39,7 @@ impl Backoff {
     }
 }
 
-/// One [`FailureLog`] per address. Once there are [`MAX_FAILURE_LOGS`], the next failure clears
-/// them all.
+/// Rate-limits the log lines about failures separately for each address, with one [`FailureLog`] each. At [`MAX_FAILURE_LOGS`] addresses, the next failure clears them all.
 #[derive(Debug, Default)]
 pub(super) struct FailureLogs {
     by_addr: BTreeMap<String, FailureLog>,
@@ -50,7 +49,7 @@ pub(super) struct FailureLogs {
 const MAX_FAILURE_LOGS: usize = 256;
 
 impl FailureLogs {
-    /// Returns true if a failure at `addr` for `cause` at `now` should be logged.
+    /// Records a failure at `addr`, and returns true if it should be logged.
     pub(super) fn is_news(&mut self, addr: &str, cause: &str, now: Instant) -> bool {
         if self.by_addr.len() >= MAX_FAILURE_LOGS {
             self.by_addr.clear();

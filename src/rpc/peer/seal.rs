@@ -1,4 +1,4 @@
-//! Encrypts and authenticates gossip packets, and rejects repeated ones.
+//! Encrypts and authenticates gossip packets, and rejects replayed ones.
 //!
 //! ```text
 //!  0       12       20      28                    -16
@@ -8,14 +8,9 @@
 //!  random   \------------ encrypted -------------/
 //! ```
 //!
-//! The time is the sender's clock in µs, and rises within a series. A receiver drops packets that
-//! are not newer than the last one of their series, or that are more than five minutes from its own
-//! clock. So a recorded packet has an effect only for five minutes, and only on a server that has
-//! received no later one. Gossip drops the old news in it.
+//! The time is the sender's clock in µs, and strictly increases within a series. A receiver drops a packet that is not newer than the last one of its series, or that is more than five minutes from its own clock. So an attacker can replay a recorded packet only for five minutes, and only to a server that has received no later one. Even then, gossip ignores its outdated updates.
 //!
-//! A series is a random number. A sender begins a new one when it starts, and when its clock is set
-//! back. Receivers remember where the old series ended, so its packets stay invalid when the clocks
-//! reach their time again.
+//! A series is identified by a random number. A sender begins a new series when it starts, and when its clock is set back. Receivers remember where the old series ended, so its packets stay invalid when the clocks reach their time again.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -27,23 +22,23 @@ use thiserror::Error;
 
 use crate::rpc::tls::KeyRing;
 
-/// The number of bytes that sealing adds to a packet.
+/// The number of bytes that encryption adds to a packet: the nonce, the header and the tag.
 pub(super) const OVERHEAD_BYTES: usize = NONCE_LEN + HEADER_BYTES + 16;
 const HEADER_BYTES: usize = 16;
 
-/// The largest difference between the clocks of two servers, in µs.
+/// The largest tolerated difference between the clocks of two servers, in µs.
 const MAX_SKEW_US: u64 = 300_000_000;
-/// A clock that is set back by more than this begins a new series, in µs.
+/// If this server's clock is set back by more than this many µs, it begins a new series of timestamps.
 const MAX_LEAD_US: u64 = 1_000_000;
-/// The most series that a receiver remembers. Beyond it, the one that ended first is forgotten.
+/// The most series that a receiver remembers. At this limit, it forgets the one with the oldest last timestamp.
 const MAX_SERIES: usize = 4096;
 
-/// The timestamps of sent and received packets.
+/// The replay protection of gossip: the last timestamps of sent and received packets. They are grouped by series, a random id that each sender chooses at its start.
 #[derive(Debug, Default)]
 pub(super) struct Timestamps {
     /// The series and timestamp of the last packet sent.
     sent: Cell<Option<(u64, u64)>>,
-    /// The last timestamp of each series.
+    /// The last received timestamp of each series.
     received: RefCell<BTreeMap<u64, u64>>,
 }
 
@@ -54,12 +49,12 @@ pub(super) enum OpenError {
     Key,
     #[error("the clocks of the servers differ by {0} s; set them, for example with NTP")]
     Skew(u64),
-    /// Also packets that a network delivers in another order.
+    /// The packet is a replay, or the network has reordered it.
     #[error("a later packet of its sender came before")]
     Old,
 }
 
-/// Returns the sealed packet.
+/// Encrypts `packet` with the first key of the ring, after adding the series and the timestamp.
 pub(super) fn seal(ring: &KeyRing, timestamps: &Timestamps, packet: &[u8]) -> Vec<u8> {
     let nonce: [u8; NONCE_LEN] = random();
     let (series, timestamp) = timestamps.next(now_us());
@@ -74,10 +69,10 @@ pub(super) fn seal(ring: &KeyRing, timestamps: &Timestamps, packet: &[u8]) -> Ve
     sealed
 }
 
-/// Returns the packet in `sealed`.
+/// Decrypts a received packet with any key of the ring, and checks that it is not a replay.
 ///
 /// # Errors
-/// When no key decrypts it, or it is too old.
+/// When no key decrypts it, it is not newer than the last one of its series, or the clocks differ too much.
 pub(super) fn open(
     ring: &KeyRing,
     timestamps: &Timestamps,

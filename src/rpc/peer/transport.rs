@@ -1,4 +1,4 @@
-//! Starts and stops the transport, and takes what the server sends.
+//! The interface of the peer transport: starts and stops it, and queues the server's outgoing messages and packets.
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -37,7 +37,7 @@ pub struct PeerConfig {
     /// The addresses to listen on. The first one with a port also receives UDP. Port 0 selects a
     /// free port.
     pub listeners: Vec<(Address, Scheme)>,
-    /// The further addresses at which those ports listen.
+    /// The extra IP addresses at which the same ports also listen.
     pub host: HostAddresses,
     /// The id of this server.
     pub node: NodeId,
@@ -45,7 +45,7 @@ pub struct PeerConfig {
     pub seed: u64,
     /// `None` for plaintext.
     pub tls: Option<Arc<Tls>>,
-    /// Sends packets through tunnels instead of UDP. Peers answer to this address.
+    /// If set, gossip packets go through TCP tunnels instead of UDP, and peers send their replies to this address.
     pub tunnel_from: Option<String>,
 }
 
@@ -75,7 +75,7 @@ pub struct PeerTransport {
     local: Rc<LocalNode>,
     addr: Option<SocketAddr>,
     links: Rc<Links>,
-    /// The second links to the peers whose first one has been busy.
+    /// The second link to each peer whose first link has been busy. It carries only urgent messages.
     express: Rc<Links>,
     acceptor: Rc<Acceptor>,
     packets: Rc<PacketQueue>,
@@ -107,6 +107,7 @@ impl PeerTransport {
         let addr = listeners.iter().find_map(|(listener, _)| listener.addr().as_ip());
         let socket = addr.map(bind_udp).transpose()?;
         let sockets = socket.map(|first| Rc::new(PacketSockets::new(first, config.host.clone())));
+
         let local = Rc::new(LocalNode {
             node: config.node,
             seed: config.seed,
@@ -118,6 +119,7 @@ impl PeerTransport {
             timeout: Cell::new(Duration::from_millis(Timing::default().link_ms())),
             events,
         });
+
         let links = Links::new(Rc::clone(&local), Purpose::Link);
         let express = Links::new(Rc::clone(&local), Purpose::Express);
         let acceptor = Acceptor::new(Rc::clone(&local), Rc::clone(&links));
@@ -134,6 +136,7 @@ impl PeerTransport {
             let further = first.map(|first| config.host.clone().serve_further(first, open));
             receiving.extend(further.map(spawn_later));
         }
+
         receiving.extend(sockets.clone().map(|sockets| {
             let local = Rc::clone(&local);
             spawn_later(async move { sockets.receive_all(&local).await })
@@ -143,6 +146,7 @@ impl PeerTransport {
             let packets = Rc::clone(&packets);
             spawn_later(async move { packets.send_to(&local, &sockets).await })
         });
+
         Ok(PeerTransport {
             tunnels: config.tunnel_from.map(|sender| Tunnels::new(Rc::clone(&local), sender)),
             local,
@@ -157,7 +161,7 @@ impl PeerTransport {
         })
     }
 
-    /// Returns the first address with a port, which has the port that was bound.
+    /// Returns the address of the first TCP listener, with the port that was actually bound.
     #[must_use]
     pub fn local_addr(&self) -> Option<SocketAddr> {
         self.addr
@@ -181,7 +185,7 @@ impl PeerTransport {
         self.links.set(id, addr);
     }
 
-    /// Removes the link to server `id`, after a moment to send its queued messages.
+    /// Removes the link to server `id`. The link first sends its queued messages, for at most a second.
     pub fn remove_peer(&self, id: NodeId) {
         self.express.remove(id);
         self.links.remove(id);
@@ -192,11 +196,11 @@ impl PeerTransport {
         self.local.timeout.set(Duration::from_millis(timing.link_ms()));
     }
 
-    /// Queues a message of 1 to [`MAX_FRAME_BYTES`](crate::rpc::peer::MAX_FRAME_BYTES) for server `to`. `write`
-    /// appends its head to the link's buffer, and must not change earlier bytes. It returns the entries whose
-    /// records follow, so that large ones need no copy. All messages of one turn of the executor leave
-    /// together. Returns false if the link is down or its buffer is full. The
-    /// message is then dropped and `write` is not called. True does not guarantee delivery.
+    /// Queues a message of 1 to [`MAX_FRAME_BYTES`](crate::rpc::peer::MAX_FRAME_BYTES) for server `to`. All messages that are queued before the calling task yields leave in one write.
+    ///
+    /// `write` appends the first part of the message to the link's buffer, and must not change earlier bytes. It returns the log entries that form the rest of the message, so that large ones need no copy.
+    ///
+    /// Returns false if the link is down or its buffer is full. The message is then dropped, and `write` is not called. True does not guarantee delivery.
     ///
     /// # Panics
     /// When the message is empty or over the limit, or `write` calls the transport.
@@ -204,7 +208,7 @@ impl PeerTransport {
         self.links.send(to, write)
     }
 
-    /// Does the same for a message that may overtake earlier ones.
+    /// Queues a message as `send` does, but allows it to overtake earlier ones. If the link is busy, the message takes a second connection to the peer, once that is up.
     pub fn send_urgent<'a>(
         &self,
         to: NodeId,
@@ -221,7 +225,7 @@ impl PeerTransport {
     /// or `to` does not resolve.
     ///
     /// # Panics
-    /// When it is over [`MAX_PACKET_BYTES`](crate::rpc::peer::MAX_PACKET_BYTES).
+    /// When the packet is over [`MAX_PACKET_BYTES`](crate::rpc::peer::MAX_PACKET_BYTES).
     pub fn send_packet(&self, to: String, bytes: Bytes) {
         if let Some(tunnels) = &self.tunnels {
             return tunnels.send(to, &bytes);
@@ -232,7 +236,7 @@ impl PeerTransport {
         let local = Rc::clone(&self.local);
         let packets = Rc::clone(&self.packets);
         spawn_later(async move {
-            // Links and push-pulls report a name that does not resolve.
+            // A failed lookup is not logged here, because links and push-pulls to the same name log it.
             if let Ok(addrs) = local.names.resolve(&to).await {
                 packets.push(addrs, bytes);
             }
@@ -240,13 +244,14 @@ impl PeerTransport {
         .detach();
     }
 
-    /// Starts a push-pull with the server at `to`. `push_pull_reply` always reports the result.
+    /// Starts a push-pull (gossip's full state exchange) with the server at `to`. Its result, success or failure, is always reported to `push_pull_reply`.
     pub fn push_pull(&self, to: String, body: Bytes) {
         let local = Rc::clone(&self.local);
         let under_way = Rc::clone(&self.outgoing_push_pulls);
         let failures = Rc::clone(&self.push_pull_failures);
         let full = under_way.get() >= MAX_OUTGOING_PUSH_PULLS;
         under_way.update(|count| count + 1);
+
         spawn_later(async move {
             let result = if full {
                 Err(format!("{MAX_OUTGOING_PUSH_PULLS} push-pulls are under way already"))
@@ -268,11 +273,13 @@ impl PeerTransport {
     /// Stops accepting, sends queued messages for at most a second, and closes all connections.
     pub async fn shutdown(&self) {
         let Some(tasks) = self.tasks.take() else { return };
-        // The last packets need the sockets that the receiving tasks own.
+
+        // Keep the UDP sockets open for the last packets. Some are owned by the receiving tasks, which are cancelled next.
         let _sockets = tasks.sockets.map(|sockets| sockets.usable());
         for task in tasks.receiving {
             task.cancel().await;
         }
+
         futures_lite::future::zip(self.links.close(), self.express.close()).await;
         self.packets.close();
         let flushed = async {
@@ -286,6 +293,7 @@ impl PeerTransport {
         if wait::within(PACKET_FLUSH_TIMEOUT, flushed).await.is_none() {
             tracing::debug!("some packets were not sent before the end");
         }
+
         self.acceptor.close_all();
     }
 }

@@ -1,13 +1,11 @@
-//! Carries gossip packets over TCP. Servers with etcd's flags need that: they share no gossip key,
-//! and their firewalls need not pass UDP.
+//! Carries gossip packets over TCP instead of UDP. Servers that are configured with etcd's flags need that: they have no shared gossip key, and their firewalls may block UDP.
 //!
 //! ```text
 //!   dialer    --hello-->             --its own address---->  --packet-->  --packet--> ...
-//!   acceptor             <--answer--                   <--keepalives--
+//!   acceptor            <--response--                  <--keepalives--
 //! ```
 //!
-//! A packet opens the tunnel to its address. Like UDP, a tunnel may lose packets: those that wait
-//! when it breaks, and those that do not fit.
+//! The first packet for an address opens a tunnel to it. Like UDP, a tunnel may lose packets: those that are queued when it breaks, and those that exceed its queue limit.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -35,7 +33,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_mins(2);
 /// The outgoing tunnels.
 pub(super) struct Tunnels {
     local: Rc<LocalNode>,
-    /// The advertised address, to which others answer, and the one for those who take no name.
+    /// This server's advertised address. It is the first frame of each tunnel, so that the receiver can reply.
     sender: String,
     open: RefCell<BTreeMap<String, Rc<Tunnel>>>,
     /// Raised whenever a tunnel has ended.
@@ -76,13 +74,15 @@ impl Tunnels {
         if self.is_closing.get() || self.open.borrow().len() >= MAX_TUNNELS {
             return None;
         }
+
         let (frames, filled) = Default::default();
         let tunnel = Rc::new(Tunnel { frames, filled, last_packet: Cell::new(Instant::now()) });
         self.open.borrow_mut().insert(to.clone(), Rc::clone(&tunnel));
+
         let tunnels = Rc::clone(self);
         let served = Rc::clone(&tunnel);
         spawn_later(async move {
-            // Links and push-pulls to this address report the same causes as warnings.
+            // Log at debug level only, because links and push-pulls to this address warn about the same causes.
             if let Err(cause) = tunnels.run(&to, &served).await {
                 tracing::debug!(%to, %cause, "a tunnel for gossip ended");
             }
@@ -96,6 +96,7 @@ impl Tunnels {
     async fn run(&self, to: &str, tunnel: &Tunnel) -> Result<(), Broken> {
         let connection = call(&self.local, to, Purpose::Tunnel, None).await?;
         connection.write_all(frame::built(|out| out.put_slice(self.sender.as_bytes()))).await?;
+
         let write = async {
             loop {
                 let frames = tunnel.frames.take();
@@ -109,14 +110,17 @@ impl Tunnels {
                 }
             }
         };
+
         let read = async {
             while connection.next_frame().await?.is_empty() {}
             Err(Broken::WrongWay)
         };
+
         let keep_alive = || {
             tunnel.push(&[]);
             Ok(())
         };
+
         or(or(write, read), async { Err(connection.watch(&self.local.timeout, keep_alive).await) })
             .await
     }
@@ -136,7 +140,7 @@ impl Tunnel {
     }
 }
 
-/// Passes on the packets of a connection whose hello was accepted, until it breaks.
+/// Passes the packets of an accepted tunnel to the server, until the tunnel breaks.
 pub(super) async fn serve(local: &LocalNode, connection: &PeerConnection) -> Result<(), Broken> {
     connection.allow(MAX_PACKET_BYTES);
     let read = async {

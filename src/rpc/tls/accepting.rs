@@ -1,8 +1,6 @@
-//! Chooses the key exchange for an end that has connected.
+//! Chooses the key exchange group for an incoming TLS connection.
 //!
-//! A server of rustls ranks the groups by itself: post-quantum ones, then P-384, then the others. Most clients
-//! without a post-quantum group offer P-384, but send a key share for X25519. They would need a second round
-//! trip, and cost the server more CPU time. So P-384 is only for a client that has no cheaper curve.
+//! A rustls server ranks the groups by itself: post-quantum groups first, then P-384, then the others. Most clients without a post-quantum group offer P-384, but send a key share only for X25519. Choosing P-384 would cost them a second round trip, and the server more CPU time. So P-384 is enabled only for a client that offers no cheaper curve.
 
 use std::sync::Arc;
 
@@ -10,7 +8,7 @@ use rustls::crypto::CryptoProvider;
 use rustls::server::{Accepted, AcceptedAlert};
 use rustls::{Connection, Error, NamedGroup, ServerConfig};
 
-/// The configurations of a listener, which differ only in their groups.
+/// The two rustls configurations of a listener, which differ only in their key exchange groups.
 pub(crate) struct AcceptConfigs {
     without_p384: Arc<ServerConfig>,
     with_p384: Arc<ServerConfig>,
@@ -30,7 +28,7 @@ impl AcceptConfigs {
         })
     }
 
-    /// Continues the handshake after the hello of the other end.
+    /// Chooses a configuration by the groups in the ClientHello, and continues the handshake with it.
     pub(crate) fn answer(&self, hello: Accepted) -> Result<Connection, (Error, AcceptedAlert)> {
         let offered = hello.client_hello().named_groups().unwrap_or_default();
         let has_cheap_curve =

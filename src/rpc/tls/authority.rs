@@ -13,9 +13,9 @@ use x509_parser::time::ASN1Time;
 
 use super::x509::{Certificate, KeyUsage};
 
-/// The usual lifetime of the certificate of a member or a client.
+/// The default lifetime of the certificate of a member or a client.
 pub const CERTIFICATE_DAYS: u32 = 365;
-/// The usual lifetime of a CA.
+/// The default lifetime of a CA.
 pub const CA_DAYS: u32 = 3650;
 
 const HOUR: Duration = Duration::from_hours(1);
@@ -39,7 +39,7 @@ pub struct Holder {
     pub common_name: String,
     /// DNS names and IP addresses.
     pub hosts: Vec<String>,
-    /// The certificate is also valid for the end that accepts connections.
+    /// True for a member, whose certificate is valid for serving (`serverAuth`) as well as for dialing (`clientAuth`).
     pub is_member: bool,
 }
 
@@ -66,7 +66,7 @@ impl Authority {
         self.trusted.clone()
     }
 
-    /// Returns a new certificate for both ends, and its key, in PEM. `names` are DNS names and IP addresses.
+    /// Returns a new certificate for both `serverAuth` and `clientAuth`, and its key, in PEM. `names` are DNS names and IP addresses.
     ///
     /// # Errors
     /// When a name is invalid.
@@ -123,12 +123,12 @@ pub(super) fn parameters(
     let mut params = CertificateParams::new(hosts)?;
     params.distinguished_name.push(DnType::CommonName, common_name);
 
-    // The clock of the other end may be behind.
+    // The certificate is valid from an hour ago, because the clock of the other end may be behind.
     let now = ASN1Time::now().to_datetime();
     params.not_before = now - HOUR;
     params.not_after = now + HOUR * 24 * days;
 
-    // rcgen would derive it from the key, which a renewal keeps.
+    // Use a random serial number. rcgen would derive it from the key, so a renewal, which keeps the key, would repeat it.
     params.serial_number = Some(SerialNumber::from_slice(&random::<16>()));
     Ok(params)
 }

@@ -15,11 +15,10 @@ pub use super::folders::{CaFolder, MEMBER_FILES, certifies_host, gossip_key, hol
 use super::pem;
 use crate::runtime::private;
 
-/// The DNS name by which members know each other, unless a setting has another.
+/// The default DNS name that marks a certificate as a member's. Clients' certificates must not have it.
 pub const PEER_NAME: &str = "peer.mokv";
 
-/// Returns the TLS for peers on this machine, whose files and CA are in `dir`. Writes them if one is
-/// missing, and renews a certificate that expires soon.
+/// Returns the peer TLS configuration for a cluster on this machine, with its files and its CA in `dir`. Creates all files if any is missing, and renews a certificate that expires soon.
 ///
 /// # Errors
 /// When a file cannot be written.
@@ -35,7 +34,7 @@ pub fn local(dir: &Path) -> io::Result<TlsConfig> {
         }
 
         for name in MEMBER_FILES {
-            // The files only work together. The next step reports one that stays.
+            // The files only work as a set, so remove the remaining ones. If a removal fails, the next step reports the file that is in the way.
             let _ = fs::remove_file(dir.join(name));
         }
         let hosts = ["localhost", "127.0.0.1", "::1", PEER_NAME].map(str::to_owned).to_vec();
@@ -53,12 +52,9 @@ pub fn local(dir: &Path) -> io::Result<TlsConfig> {
     Ok(TlsConfig { cert, key, trusted_ca, gossip_keys, peer_rule, ..TlsConfig::default() })
 }
 
-/// Writes the certificate and the key of a port that signs its own, unless they exist. Returns the
-/// configuration with the files to use.
+/// Creates the self-signed certificate and key for etcd's `--auto-tls`, unless they exist. Returns the configuration with the files to use.
 ///
-/// Scripts read these files at etcd's paths and at those of the preferred pair, so either is copied to the
-/// other. Files that etcd has left stay. Their key is on the curve P-521, which makes each handshake slow and
-/// which some clients lack, so the server then uses another pair.
+/// Scripts read these files both at etcd's paths and at the paths of `preferred_pair`, so the pair is copied from either place to the other. Files that etcd has left behind are not replaced. But their key is on the curve P-521, which makes each handshake slow and which some clients lack, so the server then generates and uses a separate pair.
 ///
 /// # Errors
 /// When a file cannot be written.
@@ -66,8 +62,9 @@ pub fn self_sign(tls: &TlsConfig) -> io::Result<TlsConfig> {
     let Some(years) = tls.self_signed_years else { return Ok(tls.clone()) };
     let own = [tls.cert.path.clone(), tls.key.path.clone()];
     let copy_mark = |pair: &[PathBuf; 2]| pair[0].with_extension("is-copy");
+
     match (exists(&own), &tls.preferred_pair) {
-        // The original was deleted to renew it.
+        // The preferred pair is only a copy, and an operator has deleted the original to renew it. Generate a new pair.
         (false, Some(pair)) if copy_mark(pair).exists() => {
             generate(pair, &tls.hosts, years).and_then(|()| copy_pair(pair, &own))?;
         }
@@ -78,16 +75,17 @@ pub fn self_sign(tls: &TlsConfig) -> io::Result<TlsConfig> {
         }
         (true, _) => {}
     }
+
     let missing = tls.preferred_pair.as_ref().filter(|pair| !exists(pair));
     let copy = |pair| copy_pair(&own, pair).and_then(|()| fs::write(copy_mark(pair), ""));
-    // A full disk must not keep a member from running.
+    // Only warn: the copy is just for scripts, and a full disk must not keep a member from starting.
     if let Some(Err(error)) = missing.map(copy) {
         tracing::warn!(%error, "cannot copy the certificate to `auto-tls`");
     }
     Ok(in_use(tls))
 }
 
-/// Returns the configuration with its preferred pair as the certificate and key, if that exists.
+/// Returns the configuration with `preferred_pair` as its certificate and key, if those files exist.
 #[must_use]
 pub fn in_use(tls: &TlsConfig) -> TlsConfig {
     let mut tls = tls.clone();
@@ -120,7 +118,7 @@ fn copy_pair([cert, key]: &[PathBuf; 2], to: &[PathBuf; 2]) -> io::Result<()> {
 
 fn write_pair([cert_file, key_file]: &[PathBuf; 2], cert: &str, key: &str) -> io::Result<()> {
     private::ensure_dir(cert_file.parent().unwrap_or(cert_file))?;
-    // The certificate appears last and whole, so a crash leaves no broken pair.
+    // Write the key first, and rename the certificate into place last. After a crash, the certificate exists only if the pair is complete.
     let part = cert_file.with_extension("part");
     write_secret(key_file, key)?;
     write_secret(&part, cert)?;

@@ -1,14 +1,14 @@
-//! Describes the TLS of one side. Both command lines produce this description.
+//! The TLS settings for either the client port or the peer port. Both `mokv serve` and `mokv etcd` translate their flags into them.
 
 use std::fmt::Display;
 use std::path::PathBuf;
 
-/// A file, and the flag that names it in errors.
+/// The path of a file, and the flag that has set it, for error messages.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NamedFile {
-    /// The flag.
+    /// The name of the flag.
     pub flag: String,
-    /// Empty if the flag is not given.
+    /// The path, which is empty if the flag is not given.
     pub path: PathBuf,
 }
 
@@ -23,52 +23,49 @@ pub struct TlsConfig {
     pub dial_cert: NamedFile,
     /// The key of `dial_cert`.
     pub dial_key: NamedFile,
-    /// The authorities of the other end, or its own certificate.
+    /// The trusted CAs. The file may also hold the other end's own certificate, which is then trusted directly.
     pub trusted_ca: NamedFile,
-    /// A revocation list, in DER or PEM. As in etcd, only its serial numbers count.
+    /// A revocation list, in DER or PEM. As in etcd, only its serial numbers are used.
     pub crl: NamedFile,
-    /// The gossip keys, one a line: 32 bytes in base64. The first one encrypts, all decrypt.
+    /// The gossip keys, one per line: 32 bytes in base64. The first key encrypts, and all keys can decrypt.
     pub gossip_keys: NamedFile,
-    /// If `cert` and `key` are made by this server when they are missing: their lifetime in years.
+    /// If set, the server generates a self-signed `cert` and `key` when they are missing, valid for this many years.
     pub self_signed_years: Option<u16>,
-    /// A self-signed certificate and key that are used in place of `cert` and `key` if they exist.
-    /// The server cannot use the key that etcd has left in those.
+    /// The paths of a self-signed certificate and key that replace `cert` and `key` if they exist. The key that etcd leaves at the usual paths is on the curve P-521, which is slow and which some clients lack.
     pub preferred_pair: Option<[PathBuf; 2]>,
-    /// The names and addresses of a self-signed certificate. For peers also those of the other
-    /// members, which a wildcard certificate is compared with.
+    /// The DNS names and IP addresses to put into a self-signed certificate. For the peer port, the list also has the hosts of the other members, against which a peer's wildcard certificate is matched.
     pub hosts: Vec<String>,
 
-    /// Accepts a client without a certificate, although there is a CA.
+    /// If true, a client without a certificate is accepted even though a CA is configured.
     pub allows_anonymous: bool,
     /// If not empty, the other end must have one of these common names.
     pub allowed_common_names: Vec<String>,
     /// If not empty, the certificate of the other end must be valid for one of these hosts.
     pub allowed_hosts: Vec<String>,
-    /// The rule that tells the certificate of a member from others of its CA.
+    /// The rule that distinguishes a member's certificate from other certificates of the same CA.
     pub peer_rule: PeerRule,
-    /// The common name of a client's certificate is its user.
+    /// If true, the common name of a client's certificate authenticates the client as that user.
     pub names_users: bool,
-    /// The common names of the clients that may change the members or the leader, beside the members
-    /// themselves. With `None`, only access control restricts that.
+    /// The common names of the clients that may change the membership or transfer the leadership, besides the members themselves. With `None`, only access control restricts those calls.
     pub admin_names: Option<Vec<String>>,
 
-    /// Refuses TLS 1.2.
+    /// Disables TLS 1.2.
     pub refuses_tls12: bool,
-    /// Refuses TLS 1.3.
+    /// Disables TLS 1.3.
     pub refuses_tls13: bool,
     /// If not empty, the only cipher suites for TLS 1.2, by their IANA names.
     pub cipher_suites: Vec<String>,
 }
 
-/// What the certificate of a member has.
+/// What a certificate must contain to be accepted as a member's.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum PeerRule {
-    /// Its address, or a name that resolves to it.
+    /// The certificate must contain the peer's IP address, or a name that resolves to it.
     #[default]
     Address,
-    /// The same, but only the end that dials checks it.
+    /// Like `Address`, but only the dialing end checks the certificate's address.
     DialedAddress,
-    /// Exactly this DNS name, which no client's certificate has.
+    /// The certificate must contain exactly this DNS name, which no client's certificate has.
     Name(String),
 }
 
@@ -79,14 +76,14 @@ impl NamedFile {
         !self.path.is_empty()
     }
 
-    /// Returns the text of an error about this file.
+    /// Returns an error message that names the flag, the path and the problem.
     pub(super) fn fault(&self, problem: impl Display) -> String {
         format!("{} {}: {problem}", self.flag, self.path.display())
     }
 }
 
 impl PeerRule {
-    /// Returns what a certificate lacks that breaks this rule.
+    /// Describes what this rule requires of a certificate, for error messages.
     pub(crate) fn requirement(&self) -> String {
         match self {
             PeerRule::Name(name) => format!("the DNS name {name} (tls-peer-name)"),

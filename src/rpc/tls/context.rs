@@ -1,4 +1,4 @@
-//! Holds what the files of one side contain, and reads them again when they change.
+//! Loads the certificates and keys for the client port or the peer port, builds the rustls configurations from them, and reloads them when the files change.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -31,20 +31,20 @@ use crate::types::host_and_port;
 
 /// The most names that are resolved to check the address of one peer.
 const MAX_RESOLVED_NAMES: usize = 32;
-/// The longest revocation list.
+/// The size limit of a certificate revocation list.
 const MAX_CRL_BYTES: u64 = 16 << 20;
 
-/// The TLS of one side, shared by all executors.
+/// The loaded TLS state of the client port or the peer port, shared by all executors.
 pub struct Tls {
     config: TlsConfig,
     /// The protocols that a handshake may choose, by their ALPN names.
     protocols: &'static [&'static [u8]],
     current: Mutex<Arc<Material>>,
-    /// The hosts of the stored members. A wildcard may stand for them, as for those of `config`.
+    /// The hosts of the cluster's members. A peer's wildcard certificate is matched against them, as well as against `config.hosts`.
     members: Mutex<BTreeSet<String>>,
 }
 
-/// The contents of the files, and what follows from them.
+/// The contents of the TLS files, and the configurations that are built from them. A reload replaces it as a whole.
 struct Material {
     files: [Vec<u8>; 7],
     chain: Vec<CertificateDer<'static>>,
@@ -60,20 +60,19 @@ impl Tls {
     /// Reads all files.
     ///
     /// # Errors
-    /// When a file cannot be read or does not fit the others: the problem, and what to do.
+    /// When a file cannot be read or does not match the others. The message has the problem and how to fix it.
     pub fn load(config: TlsConfig, protocols: &'static [&'static [u8]]) -> Result<Tls, String> {
         let current = Mutex::new(Arc::new(Material::new(&config, protocols, read(&config)?)?));
         Ok(Tls { config, protocols, current, members: Mutex::default() })
     }
 
-    /// Replaces the addresses of the stored members.
+    /// Replaces the members' addresses, against which wildcard certificates of peers are matched.
     pub(crate) fn set_members(&self, addrs: impl IntoIterator<Item = String>) {
         let hosts = addrs.into_iter().filter_map(|it| Some(host_and_port(&it)?.0.to_owned()));
         *self.members.lock().expect("no code panics while it holds this lock") = hosts.collect();
     }
 
-    /// Returns why no peer would accept this server, which they dial at `host`. A certificate of an
-    /// unknown CA passes: the peers may trust other CAs than this server does.
+    /// Returns the reason why peers that dial this server at `host` would reject its certificate, or `None` if they may accept it. An unknown CA is not reported, because the peers may trust other CAs than this server does.
     pub fn refusal_by_peers(&self, host: Option<&str>) -> Option<String> {
         let config = &self.config;
         let current = self.current();
@@ -81,9 +80,10 @@ impl Tls {
             Ok(()) | Err((_, Error::InvalidCertificate(CertificateError::UnknownIssuer))) => {}
             Err(refusal) => return Some(refused_by_peers(config, refusal)),
         }
+
         let own = Certificate::parse(&current.chain[0]).ok()?;
         let host = host?;
-        // A name may resolve to an address, and the other way round.
+        // Peers also accept a certificate whose names resolve to the dialed address, or whose addresses the dialed name resolves to. That cannot be ruled out here.
         let may_resolve = own.dns_names().next().is_some()
             || own.has_addresses() && host.parse::<IpAddr>().is_err();
         let is_checked =
@@ -108,13 +108,12 @@ impl Tls {
         &self.config.peer_rule
     }
 
-    /// Returns the configurations for an end that has connected.
+    /// Returns the current configurations for incoming connections.
     pub(crate) fn accept(&self) -> Arc<AcceptConfigs> {
         Arc::clone(&self.current().accept)
     }
 
-    /// Begins the handshake with a peer at `host`. [`Tls::is_peer`] checks its names afterwards,
-    /// because that may need a lookup.
+    /// Begins the TLS handshake with a peer at `host`. The handshake does not check the names in the peer's certificate. [`Tls::is_peer`] does that afterwards, because it may need a DNS lookup.
     pub(crate) fn dial(&self, host: Option<&str>) -> Connection {
         let name = match &self.config.peer_rule {
             PeerRule::Name(name) => Some(name.as_str()),
@@ -131,8 +130,7 @@ impl Tls {
         self.current().key_ring.clone()
     }
 
-    /// Returns whether a verified certificate is that of a member at `ip`. `dialed_host` is given if
-    /// this server has dialed. A Unix socket has neither.
+    /// Returns whether a verified certificate belongs to a member, by the configured peer rule. `ip` is the remote address. `dialed_host` is set if this server has dialed the connection. For a Unix socket, both are `None`.
     pub(crate) async fn is_peer(
         &self,
         shown: Option<CertificateDer<'static>>,
@@ -143,20 +141,24 @@ impl Tls {
         let Some(shown) = shown.as_ref().and_then(|it| Certificate::parse(it).ok()) else {
             return !trusted_ca.is_given();
         };
+
         let ip = match (peer_rule, ip) {
             (PeerRule::Name(name), _) => return shown.has_name(name),
             (PeerRule::DialedAddress, _) if dialed_host.is_none() => return true,
             (_, Some(ip)) if trusted_ca.is_given() => ip,
             _ => return true,
         };
+
         let is_named = match dialed_host {
             Some(host) => shown.is_valid_for(host),
-            // Like etcd, this accepts a certificate that is only for dialing and has no host.
+            // Like etcd, accept an incoming peer whose certificate has no names or addresses at all, as a client-only certificate may.
             None => shown.dns_names().next().is_none() && !shown.has_addresses(),
         };
         if is_named || shown.is_valid_for(&ip.to_string()) {
             return true;
         }
+
+        // The last resort is a DNS lookup: one of the certificate's names may resolve to the peer's address.
         let names = self.names_of(&shown);
         let resolves = move |name: String| {
             (name, 0).to_socket_addrs().is_ok_and(|mut found| found.any(|addr| addr.ip() == ip))
@@ -164,7 +166,7 @@ impl Tls {
         lookup::on_a_thread(move || names.into_iter().any(resolves)).await.unwrap_or(false)
     }
 
-    /// Returns the names that a certificate stands for.
+    /// Returns the names to resolve for a peer's certificate: the known hosts that it is valid for, which expands its wildcards, and its own DNS names.
     fn names_of(&self, shown: &Certificate<'_>) -> Vec<String> {
         let members = self.members.lock().expect("no code panics while it holds this lock");
         let known =
@@ -183,18 +185,17 @@ impl Tls {
         })
     }
 
-    /// Returns the common name of a verified certificate, and whether that names a user.
+    /// Returns the common name of a verified certificate, and whether that name authenticates a user.
     pub(crate) fn common_name(&self, shown: &CertificateDer<'_>) -> Option<(String, bool)> {
         Some((Certificate::parse(shown).ok()?.common_name()?, self.config.names_users))
     }
 
-    /// Returns whether the server has made the certificate itself, as it does at a start without one.
+    /// Returns whether the server is configured to generate a self-signed certificate if it has none.
     pub(crate) fn is_self_signed(&self) -> bool {
         self.config.self_signed_years.is_some()
     }
 
-    /// Reads the files again, for new connections. Returns whether they have changed. After an error,
-    /// their earlier contents stay in use.
+    /// Reads the files again, and returns whether they have changed. Only new connections use the new contents. After an error, the earlier contents stay in use.
     pub(crate) fn reload(&self) -> Result<bool, String> {
         let files = read(&self.config)?;
         if files == self.current().files {
@@ -228,6 +229,7 @@ impl Material {
             true => identity((&config.dial_cert, dial_cert), (&config.dial_key, dial_key))?,
             false => (chain.clone(), key.clone_key()),
         };
+
         let verifier = Arc::new(Verifier::new(config, trusted_ca, crl)?);
         let key_ring = config.gossip_keys.is_given().then(|| KeyRing::parse(gossip_keys));
         let key_ring = key_ring.transpose().map_err(|error| config.gossip_keys.fault(error))?;
@@ -236,7 +238,8 @@ impl Material {
 
         let provider = provider(&config.cipher_suites)?;
         let versions = [(&TLS12, config.refuses_tls12), (&TLS13, config.refuses_tls13)];
-        let versions = Vec::from_iter(versions.into_iter().filter(|it| !it.1).map(|it| it.0));
+        let enabled = versions.into_iter().filter(|(_, is_disabled)| !*is_disabled);
+        let versions = Vec::from_iter(enabled.map(|(version, _)| version));
         let accept = AcceptConfigs::new(&provider, |provider| {
             let mut accept = ServerConfig::builder_with_provider(provider.into())
                 .with_protocol_versions(&versions)?
@@ -248,6 +251,7 @@ impl Material {
             Ok(accept)
         });
         let accept = accept.map_err(|error| config.cert.fault(error))?;
+
         let mut dial = ClientConfig::builder_with_provider(provider.into())
             .with_protocol_versions(&versions)
             .map(|it| it.dangerous().with_custom_certificate_verifier(Arc::clone(&verifier) as _))
@@ -263,20 +267,22 @@ impl Material {
                  the certificate, or set tls-peer-name"
             )));
         }
+
         let accept = Arc::new(accept);
         let dial = Arc::new(dial);
         let key_ring = key_ring.map(Arc::new);
         let lifetimes = Lifetimes::of([&chain, &dial_chain], &verifier);
         let material =
             Material { files, chain, dial_chain, verifier, accept, dial, key_ring, lifetimes };
-        // Members that know each other by one name also share their CAs.
+
+        // Members that use a common peer name also share their CAs. So if this server cannot verify its own certificate, its peers cannot either.
         if matches!(config.peer_rule, PeerRule::Name(_)) {
             material.verify_own(config).map_err(|refusal| refused_by_peers(config, refusal))?;
         }
         Ok(material)
     }
 
-    /// Verifies this server's certificates as a peer with the same trusted file would.
+    /// Verifies this server's own certificates, as a peer that trusts the same CAs would.
     fn verify_own<'a>(&self, config: &'a TlsConfig) -> Result<(), (&'a NamedFile, Error)> {
         let verify = |file, chain: &[CertificateDer<'_>], usage| {
             let verified =
@@ -303,7 +309,7 @@ fn refused_by_peers(config: &TlsConfig, (file, error): (&NamedFile, Error)) -> S
     file.fault(problem)
 }
 
-/// Returns the contents of the files. One that is not given is empty.
+/// Returns the contents of all TLS files. A file that is not configured has empty contents.
 fn read(config: &TlsConfig) -> Result<[Vec<u8>; 7], String> {
     let read = |file: &NamedFile, read: fn(&Path) -> io::Result<Vec<u8>>| {
         let read = if file.is_given() { read(&file.path) } else { Ok(Vec::new()) };
@@ -336,7 +342,7 @@ fn identity(
     Ok((chain, key))
 }
 
-/// Returns the algorithms, with only the `allowed` cipher suites for TLS 1.2 if there are any.
+/// Returns the crypto provider. If `allowed` is not empty, only those cipher suites are enabled for TLS 1.2.
 fn provider(allowed: &[String]) -> Result<CryptoProvider, String> {
     let mut provider = crypto_provider();
     if allowed.is_empty() {
@@ -345,7 +351,7 @@ fn provider(allowed: &[String]) -> Result<CryptoProvider, String> {
     let name = |suite: &SupportedCipherSuite| suite.suite().as_str().unwrap_or_default();
     let is_tls12 = |suite: &&SupportedCipherSuite| suite.tls13().is_none();
     let known: Vec<_> = provider.cipher_suites.iter().filter(is_tls12).map(name).collect();
-    // Go also has names for ChaCha20 without the hash.
+    // Go also accepts the names of the ChaCha20 suites without the suffix `_SHA256`.
     let is_listed =
         |name: &str| allowed.iter().any(|it| name == it || name == format!("{it}_SHA256"));
     if !known.iter().any(|name| is_listed(name)) {

@@ -1,7 +1,6 @@
-//! Checks the DER of the fields that Go reads, as far as Go reads them. `x509-parser` ignores the
-//! class of most tags, and ends a list at its first damaged item.
+//! Checks the DER encoding of a certificate as strictly as Go's `crypto/x509`, which etcd uses, and only for the fields that Go parses. `x509-parser` is more lenient: it ignores the class of most tags, and silently ends a list at its first malformed item.
 //!
-//! The shapes are those of RFC 5280, appendix A. They bound the recursion; the input does not.
+//! The expected structures follow RFC 5280, appendix A. They are constants, so they bound the depth of the recursion regardless of the input.
 
 use Shape::{Each, Items, One, Optional, Value};
 use x509_parser::extensions::X509Extension;
@@ -18,7 +17,7 @@ pub(super) const SEQUENCE: u8 = 0x30;
 const SET: u8 = 0x31;
 const URI: u8 = 0x86;
 
-/// The expectation for the next elements. The contents of an element may go on after its shapes.
+/// A pattern for the next DER elements. An element may have more contents after those that its pattern describes.
 #[derive(Clone, Copy)]
 enum Shape {
     /// An element with this tag, whose contents begin with these shapes.
@@ -27,9 +26,9 @@ enum Shape {
     Value(fn(u8, &[u8]) -> bool),
     /// This shape, if the next element has this tag.
     Optional(u8, &'static Shape),
-    /// An element with this tag, all of whose elements have this shape.
+    /// An element with this tag, whose children all have this shape.
     Items(u8, &'static Shape),
-    /// Elements with this tag, for as long as there are any.
+    /// Zero or more consecutive elements with this tag.
     Each(u8),
 }
 
@@ -47,7 +46,7 @@ const POLICY: Shape = Value(|tag, id| tag == OBJECT_ID && is_id(id));
 const ACCESS: Shape = Items(SEQUENCE, &One(SEQUENCE, &[ID, Optional(URI, &ANY)]));
 const FULL_NAME: Shape = One(0xa0, &[One(0xa0, &[Each(URI)])]);
 
-/// The extensions that Go reads.
+/// The extensions that Go's `crypto/x509` parses, each with its expected structure.
 static EXTENSIONS: [(Oid<'static>, Shape); 13] = [
     (oid::OID_PKIX_AUTHORITY_INFO_ACCESS, ACCESS),
     (oid::OID_X509_EXT_SUBJECT_KEY_IDENTIFIER, One(OCTET_STRING, &[])),
@@ -79,19 +78,19 @@ static EXTENSIONS: [(Oid<'static>, Shape); 13] = [
     (oid::OID_X509_EXT_INHIBIT_ANY_POLICY, One(INTEGER, &[])),
 ];
 
-/// Checks the names and dates of a `TBSCertificate`.
+/// Returns whether the names and dates of a `TBSCertificate` are well-formed.
 pub(super) fn has_valid_fields(mut der: &[u8]) -> bool {
     FIELDS.skip(&mut der).is_some()
 }
 
-/// Checks the id of an extension, and its value if Go reads that.
+/// Returns whether an extension has a valid OID, and a well-formed value if Go parses that extension.
 pub(super) fn is_valid(extension: &X509Extension<'_>) -> bool {
     let mut value = extension.value;
     is_short_id(extension.oid.as_bytes())
         && shape_of(extension).is_none_or(|shape| shape.skip(&mut value).is_some())
 }
 
-/// Returns whether Go reads an extension.
+/// Returns whether Go's `crypto/x509` parses this extension.
 pub(super) fn is_read(extension: &X509Extension<'_>) -> bool {
     shape_of(extension).is_some()
 }
@@ -101,7 +100,7 @@ fn shape_of(extension: &X509Extension<'_>) -> Option<Shape> {
 }
 
 impl Shape {
-    /// Advances `der` past this shape. Returns `None` if it has another.
+    /// Advances `der` past this shape. Returns `None` if the input does not match it.
     fn skip(self, der: &mut &[u8]) -> Option<()> {
         match self {
             One(tag, shapes) => {
@@ -130,8 +129,7 @@ impl Shape {
     }
 }
 
-/// Advances `der` past an element with this tag, and returns its contents. The length must have its
-/// shortest form, and be below 64 KiB, as in `webpki`.
+/// Advances `der` past an element with this tag, and returns its contents. As in `webpki`, the length must be encoded in its shortest form, and be below 64 KiB.
 pub(super) fn contents<'a>(tag: u8, der: &mut &'a [u8]) -> Option<&'a [u8]> {
     let has_one_byte = tag & 0x1f != 0x1f;
     let (len, rest) = match der.strip_prefix(&[tag]).filter(|_| has_one_byte)? {
@@ -159,7 +157,7 @@ fn is_id(id: &[u8]) -> bool {
     matches!(id, [.., 0..0x80]) && arcs(id).all(|arc| arc[0] != 0x80)
 }
 
-/// Accepts numbers of at most 31 bits.
+/// Returns whether `id` is a valid OID whose components each fit into 31 bits, as Go requires.
 fn is_short_id(id: &[u8]) -> bool {
     is_id(id) && arcs(id).all(|arc| (arc.len(), arc[0]) < (5, 0x88))
 }
@@ -171,7 +169,7 @@ fn is_bits(bytes: &[u8]) -> bool {
     }
 }
 
-/// Checks the syntax of a time. `x509-parser` checks its numbers.
+/// Checks the syntax of a time. `x509-parser` checks the ranges of its fields.
 fn is_time(tag: u8, text: &[u8]) -> bool {
     let ([digits @ .., b'Z'] | [digits @ .., b'+' | b'-', _, _, _, _]) = text else { return false };
     matches!((tag, digits.len()), (UTC_TIME, 10 | 12) | (GENERALIZED_TIME, 14))

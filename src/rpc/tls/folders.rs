@@ -1,4 +1,4 @@
-//! Keeps a CA, and the certificates that it issues, in folders.
+//! Stores a CA, and the certificates that it issues, as files in folders.
 //!
 //! ```text
 //!   of the CA     ca.crt  ca.key            gossip.key
@@ -6,7 +6,7 @@
 //!   of a client   ca.crt  tls.crt  tls.key
 //! ```
 //!
-//! No key is ever replaced. A renewal keeps the key, so a running program never finds half a pair.
+//! A key is never overwritten. A renewal keeps the key and replaces only the certificate, so a running program never reads a mismatched pair.
 
 use std::fmt::Display;
 use std::fs::{File, Permissions};
@@ -34,13 +34,13 @@ const CA_CERT: &str = "ca.crt";
 const CERT: &str = "tls.crt";
 const KEY: &str = "tls.key";
 const GOSSIP_KEY: &str = "gossip.key";
-/// A member's certificate, its key, the trusted CAs and the gossip keys.
+/// The file names of a member's certificate, its key, the trusted CAs and the gossip keys.
 pub const MEMBER_FILES: [&str; 4] = [CERT, KEY, CA_CERT, GOSSIP_KEY];
 
-/// The start of a CA's name. A random end tells two CAs in one trusted file apart.
+/// The prefix of a CA's name. A random suffix follows, which distinguishes two CAs in the same trusted file.
 const CA_NAME: &str = "mokv CA ";
 
-/// The folder of a CA. Each error names its file, and what to do.
+/// The folder of a CA. The errors of its methods name the file, and how to fix the problem.
 pub struct CaFolder<'a>(pub &'a Path);
 
 impl CaFolder<'_> {
@@ -59,7 +59,7 @@ impl CaFolder<'_> {
         Ok(())
     }
 
-    /// Gives the CA new dates. The certificates that it has issued stay valid.
+    /// Renews the CA's certificate with the same name and key, so the certificates that it has issued stay valid.
     pub fn renew(&self, days: u32) -> Result<(), String> {
         let path = self.0.join(CA_CERT);
         let (key, trusted) = self.read()?;
@@ -91,7 +91,7 @@ impl CaFolder<'_> {
         write(folder, CERT, cert)
     }
 
-    /// Writes a new certificate for the key in `folder`, and the present CAs.
+    /// Writes a new certificate for the existing key in `folder`, and updates the folder's trusted CAs.
     pub fn reissue(&self, folder: &Path, holder: &Holder, days: u32) -> Result<(), String> {
         check_paired(folder, [KEY, CERT])?;
         let (cert, trusted) = self.certify(holder, &read_key(&folder.join(KEY))?, days)?;
@@ -99,7 +99,7 @@ impl CaFolder<'_> {
         write(folder, CERT, cert)
     }
 
-    /// Returns a certificate and the trusted CAs, in PEM.
+    /// Signs a certificate for `key`. Returns it and the trusted CAs, both in PEM.
     fn certify(
         &self,
         holder: &Holder,
@@ -112,7 +112,7 @@ impl CaFolder<'_> {
         let authority = Authority { issuer, trusted: encode(&trusted) };
         let cert = authority.certify(holder, key, days).map_err(about(&path))?;
 
-        // The CA may have expired, or have constraints.
+        // Verify the new certificate as a member would, because the CA may have expired or have constraints that it violates.
         let trusted_ca = NamedFile { flag: "the CA".to_owned(), path: path.clone() };
         let config = TlsConfig { trusted_ca, ..TlsConfig::default() };
         Verifier::new(&config, authority.trusted.as_bytes(), &[])?
@@ -124,7 +124,7 @@ impl CaFolder<'_> {
         Ok((cert.pem(), authority.trusted))
     }
 
-    /// Returns the CA's key, and the trusted certificates, beginning with that of the key.
+    /// Returns the CA's key and the trusted certificates. The certificate that belongs to the key comes first.
     fn read(&self) -> Result<(KeyPair, Vec<CertificateDer<'static>>), String> {
         let key_path = self.0.join(CA_KEY);
         let path = self.0.join(CA_CERT);
@@ -147,7 +147,7 @@ impl CaFolder<'_> {
     }
 }
 
-/// Returns the holder of the certificate in `folder`, and whether it expires soon.
+/// Returns the subject of the certificate in `folder`, and whether the certificate expires soon.
 ///
 /// # Errors
 /// When the folder has no certificate.
@@ -175,7 +175,7 @@ pub fn gossip_key() -> String {
     BASE64.encode(random::<32>()) + "\n"
 }
 
-/// Refuses a key without its certificate, and the reverse. Such a pair can be neither renewed nor created.
+/// Fails if the key exists without its certificate, or the reverse. Such half a pair can be neither renewed nor safely created anew.
 fn check_paired(folder: &Path, [key, cert]: [&str; 2]) -> Result<(), String> {
     let (missing, left) = match [key, cert].map(|name| folder.join(name).try_exists()) {
         [Ok(false), Ok(true)] => (key, cert),
@@ -183,7 +183,7 @@ fn check_paired(folder: &Path, [key, cert]: [&str; 2]) -> Result<(), String> {
         _ => return Ok(()),
     };
 
-    // A new folder would also get a new gossip key, which the running members lack.
+    // For a CA, the advice is to keep the folder. A new folder would also get a new gossip key, which the running members lack.
     let replacement = match key {
         CA_KEY => {
             "create a new CA in this folder, which all members and clients must then trust (docs/security.md)"
@@ -215,7 +215,7 @@ fn read_key(path: &Path) -> Result<KeyPair, String> {
     KeyPair::try_from(&key).map_err(about(path))
 }
 
-/// Returns certificates in PEM. A copy of their file could also contain the CA's key.
+/// Encodes certificates as PEM. Copying their source file instead could leak the CA's key, which that file may also contain.
 fn encode(certificates: &[CertificateDer<'_>]) -> String {
     let block = |der: &CertificateDer<'_>| {
         let lines = Vec::from_iter(der.chunks(48).map(|chunk| BASE64.encode(chunk))).join("\n");
@@ -224,7 +224,7 @@ fn encode(certificates: &[CertificateDer<'_>]) -> String {
     certificates.iter().map(block).collect()
 }
 
-/// Writes a whole file durably. A certificate is public, so a server can read one that root has renewed.
+/// Writes a file atomically and durably. Certificates are made world-readable, so that a server can read one that root has renewed. Keys stay private, and are never overwritten.
 fn write(folder: &Path, name: &str, contents: impl AsRef<[u8]>) -> Result<(), String> {
     let path = folder.join(name);
     let write = || -> io::Result<()> {
@@ -233,7 +233,7 @@ fn write(folder: &Path, name: &str, contents: impl AsRef<[u8]>) -> Result<(), St
         part.write_all(contents.as_ref())?;
         part.as_file().sync_all()?;
         if [CERT, CA_CERT].contains(&name) {
-            // Some filesystems have no modes.
+            // Ignore an error: some file systems do not support permissions.
             let _ = part.as_file().set_permissions(Permissions::from_mode(0o644));
             part.persist(&path)?;
         } else {

@@ -1,5 +1,4 @@
-//! Finds the malformed fields for which Go does not parse a certificate. `webpki` skips the fields
-//! that it does not need.
+//! Rejects certificates with malformed fields that Go's `crypto/x509`, which etcd uses, would fail to parse. `webpki` alone would accept them, because it skips the fields that it does not need.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -12,7 +11,7 @@ use x509_parser::public_key::PublicKey;
 use super::encoding::{self, is_read};
 use super::x509::{Certificate, text_of};
 
-/// Checks the fields of a certificate. The error has the problem and the remedy.
+/// Checks that the fields of a certificate are well-formed. The error says what is wrong and how to fix it.
 pub(super) fn check(certificate: &Certificate<'_>) -> Result<(), String> {
     let fields = &certificate.fields;
     let mut seen = BTreeSet::new();
@@ -38,7 +37,7 @@ pub(super) fn check(certificate: &Certificate<'_>) -> Result<(), String> {
     Err(problem)
 }
 
-/// Returns whether an extension may be critical.
+/// Returns whether Go understands an extension. A certificate may mark only such extensions as critical.
 pub(super) fn is_understood(extension: &X509Extension<'_>) -> bool {
     let is_known = |name: &GeneralName<'_>| {
         use GeneralName::{DNSName, IPAddress, RFC822Name, URI};
@@ -51,7 +50,7 @@ pub(super) fn is_understood(extension: &X509Extension<'_>) -> bool {
     }
 }
 
-/// Returns whether Go can compare a valid alternative name with name constraints.
+/// Returns whether Go can check a subject alternative name against name constraints.
 pub(super) fn is_comparable(name: &GeneralName<'_>) -> bool {
     match name {
         GeneralName::DNSName(name) => is_domain(name),
@@ -95,7 +94,7 @@ fn is_valid_name(name: &GeneralName<'_>) -> bool {
         GeneralName::DNSName(text) | GeneralName::RFC822Name(text) => text.is_ascii(),
         GeneralName::URI(uri) => uri.is_ascii() && host_of(uri).is_some_and(is_domain),
         GeneralName::IPAddress(bytes) => matches!(bytes.len(), 4 | 16),
-        // These are the tags of the four kinds above.
+        // Tags 1, 2, 6 and 7 are an e-mail address, a DNS name, a URI and an IP address. Only those kinds must be well-formed.
         GeneralName::Invalid(tag, _) => !matches!(tag.0, 1 | 2 | 6 | 7),
         _ => true,
     }
@@ -121,7 +120,7 @@ fn is_domain(text: &str) -> bool {
     text.is_empty() || text.split('.').all(is_label)
 }
 
-/// Accepts no local part in quotes.
+/// Returns whether `address` is a valid e-mail address. A quoted local part is not accepted.
 fn is_mailbox(address: &str) -> bool {
     address.split_once('@').is_some_and(|(local, domain)| {
         let has_specials = local.contains(|it| "\"(),:;<>[\\]".contains(it));
@@ -129,7 +128,7 @@ fn is_mailbox(address: &str) -> bool {
     })
 }
 
-/// Returns the host of a URI, which may be empty, or `None` if Go's `url.Parse` refuses the URI.
+/// Returns the host of a URI, which may be empty, or `None` if Go's `url.Parse` rejects the URI.
 fn host_of(uri: &str) -> Option<&str> {
     let has_valid_escapes = |text: &str| {
         let is_escape = |it: &str| it.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
@@ -138,19 +137,22 @@ fn host_of(uri: &str) -> Option<&str> {
     let has_only = |text: &str, marks: &str| {
         text.chars().all(|it| it.is_ascii_alphanumeric() || marks.contains(it))
     };
+
     let (uri, fragment) = uri.split_once('#').unwrap_or((uri, ""));
     if uri.contains(|it: char| it.is_ascii_control()) || !has_valid_escapes(fragment) {
         return None;
     }
+
     let uri = uri.split_once('?').map_or(uri, |(before_query, _)| before_query);
     let rest = match uri.split_once(':').filter(|(scheme, _)| !scheme.contains('/')) {
         None => uri,
         Some((scheme, _)) if !scheme.starts_with(char::is_alphabetic) => return None,
         Some((scheme, _)) if !has_only(scheme, "+-.") => return None,
-        // The rest of an opaque URI, such as a URN, has no syntax.
+        // An opaque URI, such as a URN, has no host, and the text after its scheme is not checked.
         Some((_, rest)) if !rest.starts_with('/') => return Some(""),
         Some((_, rest)) => rest,
     };
+
     let authority = rest.strip_prefix("//").and_then(|it| it.split('/').next()).unwrap_or("");
     let (user, address) = authority.rsplit_once('@').unwrap_or(("", authority));
     let (host, port) =
@@ -159,6 +161,7 @@ fn host_of(uri: &str) -> Option<&str> {
         Some(literal) => literal.parse::<std::net::Ipv6Addr>().is_ok(),
         None => has_only(host, "-._~!$&'()*+,;=<>\""),
     };
+
     let is_port = port.bytes().all(|byte| byte.is_ascii_digit());
     (is_host && is_port && has_only(user, "-._:~!$&'()*+,;=%@") && has_valid_escapes(rest))
         .then_some(host)

@@ -9,14 +9,14 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 /// The most keys of a ring. A rotation needs two.
 const MAX_KEYS: usize = 16;
 
-/// At least one key. The first one encrypts, all decrypt.
+/// The keys for gossip packets, of which there is at least one. The first key encrypts, and all keys can decrypt.
 pub(in crate::rpc) struct KeyRing(Vec<LessSafeKey>);
 
 impl KeyRing {
     /// Reads the keys: 32 bytes in base64 on each line.
     ///
     /// # Errors
-    /// The problem, and what to do.
+    /// When the text has an invalid key, no key, or too many. The message says how to fix it.
     pub(in crate::rpc) fn parse(text: &[u8]) -> Result<KeyRing, String> {
         let advice = "give 32 bytes in base64 on each line, such as `head -c 32 /dev/urandom | base64` prints";
         let text = str::from_utf8(text).map_err(|_| format!("it is not UTF-8; {advice}"))?;

@@ -1,15 +1,13 @@
-//! Adapts the leaf certificates that Go accepts and `webpki` refuses: those of X.509 version 1, and
-//! those with `CA:TRUE`.
+//! Adapts the leaf certificates that Go (and so etcd) accepts but `webpki` rejects: those of X.509 version 1, and those with `CA:TRUE`.
 //!
-//! `webpki` gets a copy that differs in that one field, so it applies all its other checks:
+//! `webpki` gets a patched copy that differs in that one field, so it still applies all its other checks:
 //!
 //! ```text
 //!   version 1, nothing after the key   ──>  version 3, no extensions
 //!   CA:TRUE                            ──>  CA:FALSE
 //! ```
 //!
-//! The issuer has signed the original, so [`OverOriginal`] verifies the signature over those bytes.
-//! A copy is no CA, so it is useless as an intermediate.
+//! The issuer has signed the original bytes, so [`OverOriginal`] verifies the signature over those. A patched copy is never a CA, so it cannot be misused as an intermediate.
 
 use rustls::pki_types::{
     AlgorithmIdentifier, CertificateDer, InvalidSignature, SignatureVerificationAlgorithm,
@@ -22,15 +20,15 @@ use super::encoding::{BOOLEAN, INTEGER, SEQUENCE, contents};
 
 const VERSION_3: [u8; 5] = [0xa0, 3, 2, 1, 2];
 
-/// The first certificate of a chain, in a form that `webpki` takes.
+/// The first certificate of a chain, patched if necessary so that `webpki` accepts its form.
 #[derive(Debug)]
 pub(super) struct Leaf<'a> {
     pub(super) der: CertificateDer<'a>,
-    /// The `TBSCertificate` of the copy and of the original, if `der` is a copy.
+    /// If `der` is a patched copy: the signed part (`TBSCertificate`) of the copy, and that of the original.
     signed: Option<(Vec<u8>, &'a [u8])>,
 }
 
-/// A signature algorithm that takes the original of a leaf in place of its copy.
+/// Wraps a signature algorithm, and verifies the signature of a patched leaf over its original bytes.
 #[derive(Debug)]
 pub(super) struct OverOriginal<'a> {
     pub(super) leaf: &'a Leaf<'a>,
@@ -38,7 +36,7 @@ pub(super) struct OverOriginal<'a> {
 }
 
 impl<'a> Leaf<'a> {
-    /// Adapts a certificate of these two kinds. Any other stays as it is, also a damaged one.
+    /// Patches a certificate of version 1 or with `CA:TRUE`. Any other certificate, even a malformed one, stays unchanged.
     pub(super) fn new(der: &'a [u8]) -> Leaf<'a> {
         Leaf::copy(der).unwrap_or(Leaf { der: der.into(), signed: None })
     }
@@ -56,7 +54,7 @@ impl<'a> Leaf<'a> {
 }
 
 fn with_version(fields: &[u8], parsed: &TbsCertificate<'_>) -> Option<Vec<u8>> {
-    // Go ignores extensions in version 1, so their names must not count here.
+    // Patch only a certificate that ends with its public key. Go ignores extensions in version 1, and marking it as version 3 would make them take effect.
     let ends_with_key = parsed.public_key().raw.as_ptr_range().end == fields.as_ptr_range().end;
     (fields.starts_with(&[INTEGER]) && ends_with_key).then(|| [&VERSION_3, fields].concat())
 }

@@ -1,29 +1,27 @@
-//! TLS for one side of a server: its clients or its peers.
+//! TLS for a server's client port or its peer port. Certificates are checked by the rules of Go, which etcd uses.
 //!
 //! ```text
-//!   config         the files, and the rules for the other end
-//!   context        what the files contain now; they are read again when they change
+//!   config         the paths of the files, and the rules for the other end
+//!   context        the loaded files, which are reloaded when they change
 //!   verifier       checks the certificate of the other end, whichever end has dialed
-//!   rules          what Go refuses in a chain, and `webpki` does not
-//!   format         the same for the fields of one certificate
-//!   encoding       the same for their DER
-//!   leaf           what Go accepts in the first certificate, and `webpki` does not
-//!   provider       the algorithms; lets this end present such a certificate
-//!   accepting      chooses the key exchange by the hello of an end that has connected
-//!   x509           reads names, dates and revocations
+//!   rules          rejects the chains that Go rejects but `webpki` accepts
+//!   format         does that for the fields of one certificate
+//!   encoding       does that for the DER encoding of those fields
+//!   leaf           accepts the leaf certificates that Go accepts but `webpki` rejects
+//!   provider       chooses the algorithms, and lets this end present such a leaf
+//!   accepting      chooses the key exchange for an incoming connection
+//!   x509           reads names, dates and revocation lists
 //!   expiry         decides when a certificate is due for renewal
-//!   pem            reads files as people save them, and explains refusals
+//!   pem            reads PEM files leniently, and explains TLS errors
 //!   key_ring       the keys of gossip packets
 //!   authority      signs certificates
-//!   folders        keeps a CA and its certificates in files, for `mokv tls`
-//!   certificates   makes those that a server needs without an operator
+//!   folders        stores a CA and its certificates in files, for `mokv tls`
+//!   certificates   generates the certificates that a server creates for itself
 //! ```
 //!
-//! Without a CA there is encryption only: no certificate is requested or verified. With one, the other
-//! end needs a certificate that it has signed, or one that is itself in the trusted file.
+//! Without a CA there is only encryption: no certificate is requested or verified. With a CA, the other end needs a certificate that this CA has signed, or one that is itself in the trusted file.
 //!
-//! This module knows no protocol. Missing on purpose: resumed sessions, which would not check the
-//! certificate again.
+//! This module is independent of the application protocols. Session resumption is deliberately disabled, because a resumed session would not check the certificate again.
 
 mod accepting;
 mod authority;

@@ -1,4 +1,4 @@
-//! Reads files of certificates and keys, and explains why TLS refuses one.
+//! Reads PEM files of certificates and keys, and turns TLS errors into messages that say how to fix them.
 
 use std::io;
 use std::path::Path;
@@ -15,12 +15,10 @@ use super::rules::Flaw;
 const UNSUPPORTED_SIGNATURE: &str = "the certificate has an unsupported signature, such as one with \
     SHA-1; sign it again with ECDSA, Ed25519 or RSA, and SHA-256, SHA-384 or SHA-512";
 
-/// The start of an Ed25519 key as ring 0.16 wrote it: version 2 of PKCS #8, in 83 bytes. The standard
-/// form has 81, because it has no explicit tag around the public key.
+/// The first bytes of an Ed25519 key as the library ring 0.16 wrote it: PKCS #8 version 2, in 83 bytes. The standard form has 81 bytes, because it has no explicit tag around the public key.
 const ED25519_OF_RING: &[u8] = b"\x30\x53\x02\x01\x01\x30\x05\x06\x03\x2b\x65\x70";
 
-/// Reads a file of PEM or base64, without byte order marks, indentation and `#` comments. Neither
-/// encoding uses these characters, and a PEM parser silently skips a block that follows them.
+/// Reads a PEM or base64 file, and strips byte order marks, indentation and `#` comments. Neither encoding uses these characters, and a PEM parser would silently skip a block that follows them on the same line.
 ///
 /// # Errors
 /// When the file cannot be read, or is too long.
@@ -29,7 +27,7 @@ pub fn read(path: &Path) -> io::Result<Vec<u8>> {
 }
 
 fn normalize(text: &str) -> String {
-    // Joined files have a mark each, and may lack the newline between them.
+    // Concatenated files can each begin with a byte order mark, and may lack the newline between them.
     let text = text.replace('\u{feff}', "\n");
     let lines = text.split(['\r', '\n']).filter_map(|line| line.split('#').next()).map(str::trim);
     let text: String =
@@ -40,7 +38,7 @@ fn normalize(text: &str) -> String {
 /// Returns the certificates in a PEM file.
 ///
 /// # Errors
-/// When there is none, or one is damaged.
+/// When the file has no certificate, or one is malformed.
 pub fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
     match found {
@@ -56,7 +54,7 @@ pub fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> 
 /// Returns the private key in a PEM file.
 ///
 /// # Errors
-/// When there is none, or it is encrypted, damaged or of an unsupported type.
+/// When the file has no key, or the key is encrypted, malformed or of an unsupported type.
 pub fn private_key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
     let key = PrivateKeyDer::from_pem_slice(pem).map_err(|error| match error {
         _ if String::from_utf8_lossy(pem).contains("ENCRYPTED") => {
@@ -99,14 +97,14 @@ fn damaged(error: &pem::Error) -> String {
     format!("{problem}; copy the whole file again, with its line breaks")
 }
 
-/// Returns the cause and the remedy of an error for which rustls has only a variant's name.
+/// Returns the cause of a TLS error and how to fix it. rustls itself often prints only the name of an enum variant.
 pub(crate) fn explain(error: &Error) -> String {
     if let Error::InvalidCertificate(CertificateError::Other(OtherError(cause))) = error
         && cause.is::<Flaw>()
     {
         return cause.to_string();
     }
-    // rustls has variants of its own for some errors of `webpki`, and wraps the others.
+    // rustls maps some `webpki` errors to its own variants, and wraps the others in `Other`, so both forms are handled below.
     let text = error.to_string();
     let explained = match error {
         Error::InconsistentKeys(_) => {
@@ -264,7 +262,7 @@ mod tests {
         let of_ring = [b"\x30\x53", private, b"\xa1\x23\x03\x21\x00", public].concat();
         assert_matches!(read(&of_ring), Err(error) if error.contains("ring 0.16; convert it"));
 
-        // The manual's conversion.
+        // The conversion that docs/reference/certificates.md describes yields a usable key.
         assert_matches!(read(&[b"\x30\x2e\x02\x01\x00", &of_ring[5..48]].concat()), Ok(_));
     }
 

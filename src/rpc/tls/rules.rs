@@ -1,22 +1,18 @@
-//! The rules that Go's `crypto/x509` applies to certificates, and `webpki` does not.
+//! The rules that Go's `crypto/x509`, which etcd uses, applies to certificate chains, and `webpki` does not.
 //!
-//! `webpki` finds a path and checks its signatures and name constraints, and the dates, usages and
-//! lengths below the trusted certificate. Of that one it reads only the name, the key and the name
-//! constraints. These rules only refuse: they run on each path that `webpki` has accepted, and it
-//! continues with the next path after a refusal.
+//! `webpki` finds a path, and checks its signatures and name constraints. It checks dates, usages and path lengths only below the trusted certificate, of which it reads just the name, the key and the name constraints. The rules in this file can only reject: they run on each path that `webpki` has accepted, and after a rejection `webpki` tries the next path.
 //!
-//! Together they require this of a chain:
+//! Together, `webpki` and these rules require this of a chain:
 //!
 //! - Each certificate is within its dates. If it has extended key usages, it has `serverAuth` on the side that accepts,
 //!   and `clientAuth` on the side that dials.
 //! - None has a negative serial number, or an extension that is malformed, repeated, or both critical and unknown.
 //! - An issuer has `CA:TRUE`, and `keyCertSign` if it has key usages. A trusted one of version 1 needs neither.
-//! - The certificates below a CA keep to its `pathlen`, its name constraints and its required policies.
+//! - The certificates below a CA satisfy its `pathlen`, its name constraints and its required policies.
 //!
-//! A certificate in the trusted file needs no chain, so a self-signed one from `openssl req -x509` works. If it is no CA,
-//! it admits only itself. A client or a member may have `CA:TRUE`. The side that dials may also have version 1, which names
-//! no host, and which `openssl x509 -req` makes when it is given no extensions. The client crate has the stricter rules of
-//! rustls: it presents no certificate of version 1, and accepts no server with `CA:TRUE`.
+//! A certificate in the trusted file needs no chain, so a self-signed one from `openssl req -x509` works. If it is not a CA, only that certificate itself is accepted. The certificate of a client or a member may have `CA:TRUE`. The side that dials may also have a certificate of version 1, which names no host, and which `openssl x509 -req` creates if it is given no extensions.
+//!
+//! The client crate has the stricter rules of rustls: it presents no certificate of version 1, and accepts no server with `CA:TRUE`.
 
 use rustls::pki_types::UnixTime;
 use rustls::{CertificateError, Error, OtherError};
@@ -28,12 +24,12 @@ use super::format;
 use super::x509::{Certificate, KeyUsage};
 
 const ANY_POLICY: Oid<'static> = oid!(2.5.29.32.0);
-/// The shortest RSA key that rustls verifies with.
+/// The shortest RSA key whose signatures rustls accepts.
 const MIN_RSA_BITS: u64 = 2048;
-/// The most characters of a subject in a message. Anyone can send one.
+/// The most characters of a subject that an error message quotes. Anyone can send a certificate with a huge subject, which would flood the log.
 const MAX_SUBJECT_CHARS: usize = 128;
 
-/// The certificate that breaks a rule, the rule, and the remedy.
+/// The error for a certificate that breaks a rule. The message names the certificate, the rule, and how to fix it.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(super) struct Flaw(String);
@@ -52,7 +48,7 @@ impl From<Flaw> for Error {
     }
 }
 
-/// Checks a path from the certificate of the other end to a trusted one, which may be the same.
+/// Checks a path from the other end's certificate (first) to a trusted certificate (last). The path has one element if that certificate is itself trusted.
 pub(super) fn check_path(
     path: &[Certificate<'_>],
     usage: KeyUsage,
@@ -70,12 +66,12 @@ pub(super) fn check_path(
     check_policies(&path[..path.len() - 1])
 }
 
-/// Checks the fields of a certificate, even if it is in no path.
+/// Checks that a certificate is well-formed. This applies to every presented certificate, even one that is not part of a path.
 pub(super) fn check_format(certificate: &Certificate<'_>) -> Result<(), Flaw> {
     format::check(certificate).map_err(|problem| Flaw::of(certificate, &problem))
 }
 
-/// Checks the length of an RSA key, for which `webpki` reports only a bad signature.
+/// Checks that an RSA key is long enough. `webpki` would report a short key only as a bad signature.
 pub(super) fn check_key(certificate: &Certificate<'_>) -> Result<(), Flaw> {
     let Some(bits) = certificate.rsa_bits().filter(|bits| *bits < MIN_RSA_BITS) else {
         return Ok(());
@@ -103,7 +99,7 @@ fn check_use(certificate: &Certificate<'_>, usage: KeyUsage, now: UnixTime) -> R
     Err(problem)
 }
 
-/// Checks that a certificate may sign the last one of `below`, if there is any.
+/// Checks that `issuer` may sign the last certificate of `below`, the part of the path under it. Does nothing for the leaf.
 fn check_issuer(issuer: &Certificate<'_>, below: &[Certificate<'_>]) -> Result<(), String> {
     let Some(intermediates) = below.len().checked_sub(1) else { return Ok(()) };
     let fields = &issuer.fields;
@@ -114,7 +110,8 @@ fn check_issuer(issuer: &Certificate<'_>, below: &[Certificate<'_>]) -> Result<(
             && other.fields.public_key().raw == fields.public_key().raw
             && other.alternative_names() == issuer.alternative_names()
     };
-    // Version 1 has no extensions, and is a CA because it is trusted.
+
+    // A version 1 certificate has no extensions, so it cannot have `CA:TRUE`. It counts as a CA because it is in the trusted file.
     let problem = if fields.version() == X509Version::V3 && !basic.is_some_and(|it| it.ca) {
         "has signed another, but is no CA; sign with one that has basicConstraints=CA:TRUE"
     } else if usage.is_some_and(|it| it.flags != 0 && !it.key_cert_sign()) {
@@ -130,7 +127,7 @@ fn check_issuer(issuer: &Certificate<'_>, below: &[Certificate<'_>]) -> Result<(
     Err(problem.to_owned())
 }
 
-/// Checks that the names of a certificate can be compared with constraints, if its issuers have any.
+/// If any of `issuers` has name constraints, checks that all names of `certificate` have a form that can be compared with them.
 fn check_constrained(
     certificate: &Certificate<'_>,
     issuers: &[Certificate<'_>],
@@ -143,8 +140,7 @@ fn check_constrained(
     Err("has a subjectAltName that name constraints cannot judge; sign it again without it".into())
 }
 
-/// Checks the policies of a path without its trusted certificate. If one is required, all must name
-/// the same: this refuses some paths that the algorithm of RFC 5280, section 6.1, accepts.
+/// Checks the certificate policies of a path, which must not include its trusted certificate. If a certificate requires an explicit policy, all must have one policy in common. That is stricter than the algorithm of RFC 5280, section 6.1.
 fn check_policies(path: &[Certificate<'_>]) -> Result<(), Flaw> {
     let mut requiring = None;
     let mut has_mappings = false;
@@ -170,6 +166,7 @@ fn check_policies(path: &[Certificate<'_>]) -> Result<(), Flaw> {
             }
         }
     }
+
     let Some(requiring) = requiring else { return Ok(()) };
     let is_shared = |policy: &Oid<'_>| {
         let covers = |it: &Oid<'_>| if *it == ANY_POLICY { !inhibits_any } else { it == policy };

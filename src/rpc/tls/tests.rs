@@ -16,7 +16,7 @@ use super::verifier::Verifier;
 use super::x509::{Certificate, KeyUsage, text_of};
 use super::{NamedFile, TlsConfig, pem};
 
-/// A change of a sound certificate.
+/// A modification of the parameters of a valid certificate.
 type Edit = fn(&mut CertificateParams);
 
 const SOUND: Edit = |_| {};
@@ -42,7 +42,7 @@ fn add_uri(params: &mut CertificateParams, uri: &str) {
     params.subject_alt_names.push(SanType::URI(uri.try_into().unwrap()));
 }
 
-/// Returns a certificate that is valid in the 2020s, before it is signed.
+/// Returns the parameters of an unsigned certificate that is valid in the 2020s.
 fn draft(name: &str, is_ca: bool, edit: Edit) -> CertificateParams {
     let mut params = CertificateParams::new([format!("{name}.example")]).unwrap();
     params.distinguished_name.push(DnType::CommonName, name);
@@ -75,7 +75,7 @@ fn verifier(trusted: &[&rcgen::Certificate]) -> Verifier {
     Verifier::new(&TlsConfig { trusted_ca, ..TlsConfig::default() }, file.as_bytes(), &[]).unwrap()
 }
 
-/// Verifies the last certificate of `shown`. Returns the text for the log, which is empty if it passes.
+/// Verifies the last certificate of `shown`. Returns the error message, which is empty if the certificate is accepted.
 fn verdict(
     verifier: &Verifier,
     shown: &[rcgen::Certificate],
@@ -88,7 +88,7 @@ fn verdict(
     verified.err().map_or_default(|error| pem::explain(&error))
 }
 
-/// Asserts the verdict on a chain whose first certificate is trusted, for both ends of a connection.
+/// Asserts the result of verifying a chain whose first certificate is trusted, both as a server's and as a client's.
 #[track_caller]
 fn assert_verdict(edits: &[Edit], expected: &str) {
     let chain = chain(edits);

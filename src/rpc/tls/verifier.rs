@@ -26,28 +26,27 @@ use super::leaf::{Leaf, OverOriginal};
 use super::x509::{Certificate, KeyUsage, revoked_serials};
 use super::{pem, rules};
 
-/// The most certificates between that of the other end and the authority. `webpki` looks for a path
-/// through all that were sent, which could block an executor for seconds.
+/// The most intermediate certificates that the other end may send. `webpki` searches for a path through all of them, which for a long list could block an executor for seconds.
 const MAX_INTERMEDIATES: usize = 4;
 
 #[derive(Debug)]
 pub(super) struct Verifier {
-    /// `None` accepts every certificate.
+    /// The trusted certificates, or `None` to accept every certificate.
     trusted: Option<TrustStore>,
     allows_anonymous: bool,
     allowed_common_names: Vec<String>,
     allowed_hosts: Vec<String>,
     revoked_serials: Vec<Vec<u8>>,
-    /// A server's certificate must be valid for the name that was dialed.
+    /// If true, a server's certificate must be valid for the name that was dialed.
     checks_server_name: bool,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-/// The contents of the trusted file.
+/// The certificates in the file of trusted CAs.
 #[derive(Debug)]
 struct TrustStore {
     certificates: Vec<CertificateDer<'static>>,
-    /// One for each of the `certificates`, in their order.
+    /// The trust anchor of each of the `certificates`, in the same order.
     anchors: RootCertStore,
     subjects: Vec<DistinguishedName>,
 }
@@ -55,7 +54,7 @@ struct TrustStore {
 /// Returns a verifier for a client that trusts the certificates in a PEM file.
 ///
 /// # Errors
-/// When there is none, or one is damaged.
+/// When the file has no certificate, or one is malformed.
 pub fn server_verifier(trusted: &[u8]) -> Result<Arc<dyn ServerCertVerifier>, String> {
     let trusted = Some(TrustStore::parse(trusted)?);
     let verifier = Verifier::new(&TlsConfig::default(), &[], &[])?;
@@ -63,7 +62,7 @@ pub fn server_verifier(trusted: &[u8]) -> Result<Arc<dyn ServerCertVerifier>, St
 }
 
 impl Verifier {
-    /// Creates the verifier of `config`, whose files have these contents.
+    /// Creates the verifier for `config`. `trusted` and `crl` are the contents of its CA file and its revocation list.
     pub(super) fn new(config: &TlsConfig, trusted: &[u8], crl: &[u8]) -> Result<Verifier, String> {
         let trusted = config.trusted_ca.is_given().then(|| TrustStore::parse(trusted)).transpose();
         let revoked = config.crl.is_given().then(|| revoked_serials(crl)).transpose();
@@ -91,15 +90,19 @@ impl Verifier {
             let text = format!("the certificate has more than {MAX_INTERMEDIATES} intermediates");
             return Err(Error::General(text));
         }
+
         let shown = parse_all(once(first).chain(rest))?;
         shown.iter().try_for_each(rules::check_format)?;
         rules::check_key(&shown[0])?;
+
         if trusted.certificates.contains(first) {
             rules::check_path(&shown[..1], usage, now)?;
-            // `webpki` skips most fields of a trusted certificate of version 1.
+            // Let `webpki` parse the certificate as a leaf too. As a trust anchor, it skips most fields of a version 1 certificate.
             return EndEntityCert::try_from(&Leaf::new(first).der).map(drop).map_err(convert);
         }
+
         let found = trusted.find_path(first, rest, usage, now, self.algorithms);
+        // `webpki` reports an issuer's short RSA key as a bad signature. Check for that, to give a better error.
         if found == Err(CertificateError::BadSignature.into()) {
             let all = trusted.certificates.iter().chain(rest);
             let is_issuer = |issuer: &Certificate<'_>| {
@@ -111,8 +114,7 @@ impl Verifier {
         found
     }
 
-    /// Returns the lifetime of the trusted CA that `certificate` names. A renewed CA has the latest.
-    /// If only the other ends have trusted CAs, the one that ends last counts.
+    /// Returns the lifetime of the trusted CA that has issued `certificate`. If the file has several copies of that CA, as after a renewal, the one that expires last counts. If it has none, because only the other ends use these CAs, returns the lifetime of the trusted CA that expires last.
     pub(super) fn lifetime_of_issuer(&self, certificate: &Certificate<'_>) -> Option<Range<u64>> {
         let trusted = self.trusted.iter().flat_map(|it| &it.certificates);
         let rank = |ca: &Certificate<'_>| {
@@ -122,7 +124,7 @@ impl Verifier {
         Some(issuer.lifetime())
     }
 
-    /// Checks the revocations and the allowed names.
+    /// Checks that no certificate of the chain is revoked, and that the leaf has an allowed common name and host.
     fn check_rules(
         &self,
         first: &CertificateDer<'_>,
@@ -137,6 +139,7 @@ impl Verifier {
                 return Err(CertificateError::Revoked.into());
             }
         }
+
         let first = Certificate::parse(first)?;
         let names = &self.allowed_common_names;
         let hosts = &self.allowed_hosts;
@@ -156,7 +159,7 @@ fn parse_all<'a>(
     certificates.map(Certificate::parse).collect()
 }
 
-/// Converts an error of `webpki`. The variant decides which alert the other end gets.
+/// Converts a `webpki` error to the matching rustls variant, which determines the TLS alert that the other end gets.
 fn convert(error: webpki::Error) -> Error {
     use webpki::Error as Pki;
     Error::InvalidCertificate(match error {
@@ -187,7 +190,7 @@ impl TrustStore {
         Ok(TrustStore { certificates, subjects: anchors.subjects(), anchors })
     }
 
-    /// Has `webpki` search for a path to a trusted certificate that also keeps the [`rules`].
+    /// Makes `webpki` search for a path to a trusted certificate that also satisfies the [`rules`].
     fn find_path(
         &self,
         first: &CertificateDer<'_>,
@@ -199,19 +202,22 @@ impl TrustStore {
         let anchors = &self.anchors.roots;
         let refusal = Cell::new(None);
         let check = |path: &VerifiedPath<'_>| -> Result<(), Error> {
-            // A renewed CA has the name and the key of the old one, so their anchors are equal.
+            // Compare by pointer: a renewed CA has the same name and key as the old one, so their anchors are equal by value.
             let index = anchors.iter().position(|it| std::ptr::eq(it, path.anchor()));
             let trusted = &self.certificates[index.ok_or(CertificateError::UnknownIssuer)?];
             let between: Vec<_> = path.intermediate_certificates().map(|it| it.der()).collect();
             let path = parse_all(once(first).chain(&between).chain([trusted]))?;
             Ok(rules::check_path(&path, usage, now)?)
         };
+
+        // The callback can return only a `webpki` error, so the real reason is kept on the side.
         let accept = |path: &VerifiedPath<'_>| {
             check(path).map_err(|error| {
                 refusal.set(Some(error));
                 webpki::Error::UnknownIssuer
             })
         };
+
         let purpose = match usage {
             KeyUsage::Server => webpki::KeyUsage::server_auth(),
             KeyUsage::Client => webpki::KeyUsage::client_auth(),
@@ -220,6 +226,7 @@ impl TrustStore {
         let algorithms = Vec::from_iter(
             algorithms.all.iter().map(|&algorithm| OverOriginal { leaf, algorithm }),
         );
+
         let first = EndEntityCert::try_from(&leaf.der).map_err(convert)?;
         let found = first.verify_for_usage(
             &Vec::from_iter(algorithms.iter().map(|it| it as &dyn SignatureVerificationAlgorithm)),
@@ -234,7 +241,7 @@ impl TrustStore {
     }
 }
 
-/// Defines the methods that both traits have in common.
+/// Defines the signature methods that `ClientCertVerifier` and `ServerCertVerifier` have in common.
 macro_rules! checks_signatures {
     () => {
         fn verify_tls12_signature(

@@ -14,14 +14,14 @@ use x509_parser::num_bigint::BigUint;
 use x509_parser::public_key::PublicKey;
 use x509_parser::time::ASN1Time;
 
-/// The end of a connection for which a certificate is used.
+/// The role for which a certificate is used: `serverAuth` or `clientAuth`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum KeyUsage {
     Server,
     Client,
 }
 
-/// A parsed certificate. It is not verified.
+/// A certificate that is parsed, but not verified.
 pub(super) struct Certificate<'a> {
     der: &'a CertificateDer<'a>,
     pub(super) fields: X509Certificate<'a>,
@@ -34,7 +34,7 @@ impl<'a> Certificate<'a> {
         Ok(Certificate { der, fields })
     }
 
-    /// Returns the last common name, as Go does: `/CN=Users/CN=alice` is alice.
+    /// Returns the subject's last common name, as Go does: for `/CN=Users/CN=alice`, that is `alice`.
     pub(super) fn common_name(&self) -> Option<String> {
         let name = self.fields.subject().iter_common_name().last()?;
         text_of(name.attr_value()).filter(|name| !name.is_empty())
@@ -44,7 +44,7 @@ impl<'a> Certificate<'a> {
         self.fields.serial.to_bytes_be()
     }
 
-    /// Returns the time in which it is valid, in Unix seconds.
+    /// Returns the certificate's validity period, in Unix seconds.
     pub(super) fn lifetime(&self) -> Range<u64> {
         let unix = |time: ASN1Time| u64::try_from(time.timestamp()).unwrap_or(0);
         let start = self.fields.validity().not_before;
@@ -52,7 +52,7 @@ impl<'a> Certificate<'a> {
         unix(start)..unix(end).max(unix(start))
     }
 
-    /// Returns whether its extended key usages, if it has any, include `usage`.
+    /// Returns whether the certificate's extended key usages include `usage`. A certificate without any allows every usage.
     pub(super) fn allows(&self, usage: KeyUsage) -> bool {
         const EMPTY_SEQUENCE: [u8; 2] = [0x30, 0];
         self.extensions().all(|extension| match extension.parsed_extension() {
@@ -63,7 +63,7 @@ impl<'a> Certificate<'a> {
         })
     }
 
-    /// Returns the length of its key, if that is an RSA key.
+    /// Returns the length of the certificate's key in bits, if it is an RSA key.
     pub(super) fn rsa_bits(&self) -> Option<u64> {
         let Ok(PublicKey::RSA(key)) = self.fields.public_key().parsed() else { return None };
         Some(BigUint::from_bytes_be(key.modulus).bits())
@@ -92,12 +92,12 @@ impl<'a> Certificate<'a> {
         self.alternative_names().iter().any(|name| matches!(name, GeneralName::IPAddress(_)))
     }
 
-    /// Returns whether it has exactly this DNS name. A wildcard does not count.
+    /// Returns whether the certificate has exactly this DNS name. A wildcard does not match.
     pub(super) fn has_name(&self, name: &str) -> bool {
         self.dns_names().any(|known| known.eq_ignore_ascii_case(name))
     }
 
-    /// Returns whether it is valid for a DNS name or an IP address.
+    /// Returns whether the certificate is valid for a DNS name or an IP address.
     pub(super) fn is_valid_for(&self, host: &str) -> bool {
         match (ParsedCertificate::try_from(self.der), ServerName::try_from(host)) {
             (Ok(certificate), Ok(name)) => verify_server_name(&certificate, &name).is_ok(),
@@ -111,7 +111,7 @@ impl<'a> Certificate<'a> {
     }
 }
 
-/// Decodes an attribute of a name as Go does. Returns `None` if Go refuses its type or its bytes.
+/// Decodes an attribute of a distinguished name as Go does. Returns `None` if Go would reject its string type or its bytes.
 pub(super) fn text_of(value: &Any<'_>) -> Option<String> {
     let bytes = value.data;
     let latin1 = |is_allowed: fn(&u8) -> bool| {

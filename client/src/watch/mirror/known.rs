@@ -1,18 +1,15 @@
-//! Describes the copy that a mirror has reported, and decides whether a list may replace it.
+//! Tracks the keys that a mirror has delivered to its program, and decides whether a new listing of the cluster may replace that copy.
 //!
-//! A cluster whose members have all lost their disks comes back empty at the same address. The copies in
-//! its clients may then be all that is left, and programs depend on them. So a list replaces no copy if it
-//! lacks over half of the keys, and the cluster has also gone back:
+//! If all members of a cluster lose their disks, it restarts empty at the same address. The copies in its clients may then be the only data that is left, and programs depend on them. So a listing does not replace a copy if it lacks over half of the copy's keys, and the cluster also shows a sign of a rollback:
 //!
 //! - its revision is lower than the copy's, or
 //! - it lacked one of the keys at the copy's revision, or
-//! - it has compacted that revision, has another id, and was never bumped, or
-//! - one of these was found earlier. New writes, a compaction, or a restore of the emptied cluster's own backup can
-//!   erase the signs, and bring no key back.
+//! - it has compacted that revision, has another id, and has had no revision bump (by which a restore continues
+//!   above all earlier revisions), or
+//! - one of these signs was found earlier. New writes, a compaction, or a restore of the emptied cluster's own backup
+//!   can erase the signs without bringing any key back.
 //!
-//! Deletes never take a cluster back, and neither does a restore that raises the revision. Keys with a lease do
-//! not count as missing, since they end with their owners. The cluster's id counts only where the history cannot
-//! tell: a rebuilt etcd keeps it, and each migration or restore of mökv changes it.
+//! Ordinary deletes never count as a rollback, and neither does a restore that bumps the revision. Keys with a lease do not count as missing, because they normally disappear with their owners. The cluster id is used only if the history is compacted, because it is unreliable: a rebuilt etcd keeps its id, and each migration or restore of mökv changes it.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -28,31 +25,30 @@ use crate::proto::etcdserverpb::RangeRequest;
 use crate::proto::mvccpb::event::EventType;
 use crate::proto::mvccpb::{Event, KeyValue};
 
-/// A cluster at this revision or above counts as bumped. Each bump of mökv leads there, and so does the one that etcd's
-/// manual advises. An emptied cluster would need a day at 11,000 writes a second.
+/// A cluster at this revision or above is assumed to have had its revision bumped by a restore. Every bump of mökv reaches it, and so does the bump that etcd's manual advises. A cluster that restarted empty would need a day at 11,000 writes per second to get there.
 const MIN_BUMPED_REVISION: u64 = 1_000_000_000;
 
-/// The keys that have a value at one revision.
+/// The keys of a mirror's copy at one revision, with a fingerprint instead of each value.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Known {
     pub(super) revision: u64,
     /// The id of the cluster that had these keys, or 0 if it is unknown.
     pub(super) cluster_id: u64,
-    /// The highest revision that the cluster had before the next list. The watch raises it.
+    /// The highest revision that the cluster is known to have reached. The watch's task raises it, and a later listing below it shows a rollback.
     pub(super) reached: Arc<AtomicI64>,
-    /// The cluster was found to have gone back behind this copy.
+    /// True once the cluster was found to be rolled back to a state before this copy.
     pub(super) has_gone_back: bool,
     keys: BTreeMap<Bytes, Version>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Version {
-    /// 0 if the value is unknown.
+    /// A hash of the value, its revisions and its lease, or 0 if the value is unknown.
     fingerprint: u64,
     is_leased: bool,
 }
 
-/// All keys of a range at the present revision.
+/// All keys of a range, as read from the cluster at one revision.
 pub(super) struct List {
     pub(super) revision: u64,
     pub(super) cluster_id: u64,
@@ -67,12 +63,11 @@ struct Loss {
     all: usize,
 }
 
-/// The copy from before a cluster went back, for a mirror that follows that cluster all the same. The deletes
-/// of its missing keys are not reported yet.
+/// The copy from before a rollback, for a mirror that keeps following the rolled-back cluster. The deletes of the keys that the cluster has lost are not delivered yet.
 #[derive(Debug)]
 pub(super) struct Held {
     pub(super) copy: Known,
-    /// Each event updates it, since a count would visit all keys.
+    /// Updated with each event, because counting again would visit all keys.
     loss: Loss,
 }
 
@@ -88,7 +83,7 @@ impl Known {
         }
     }
 
-    /// Makes the next difference put all keys.
+    /// Clears all fingerprints, so that the next `difference` has a put for every key.
     pub(super) fn forget_values(&mut self) {
         self.keys.values_mut().for_each(|version| version.fingerprint = 0);
     }
@@ -103,7 +98,7 @@ impl Known {
         };
     }
 
-    /// Returns an [`Error::GoneBack`] if `list`, which has the `range` of this copy, must not replace it.
+    /// Returns an [`Error::GoneBack`] if `list` must not replace this copy: it lacks most keys, and the cluster was rolled back. `range` is the range that both cover.
     pub(super) async fn judge(
         &mut self,
         list: &List,
@@ -126,8 +121,9 @@ impl Known {
         }))
     }
 
-    /// Returns true if the cluster lacked a key at the revision of this copy. A count would not show that,
-    /// since an emptied cluster may have had as many other keys by then. Returns `None` if that revision is compacted.
+    /// Returns whether the cluster's history, read at this copy's revision, lacks a key of this copy. Returns `None` if that revision is compacted.
+    ///
+    /// It compares the keys, not only their number, because a cluster that restarted empty may have had as many other keys at that revision.
     async fn contradicts_history(
         &self,
         client: &Client,
@@ -149,7 +145,7 @@ impl Known {
         }
     }
 
-    /// Returns true if `list` is from another cluster than this copy, and no bump shows that an operator restored it.
+    /// Returns true if `list` is from another cluster than this copy, and its revision is too low for a restore by an operator, which would have bumped it.
     fn is_replaced_by(&self, list: &List) -> bool {
         let is_other = self.cluster_id != 0 && self.cluster_id != list.cluster_id;
         is_other && list.revision < MIN_BUMPED_REVISION
@@ -161,7 +157,7 @@ impl Known {
         Loss { missing, all: lasting.count() }
     }
 
-    /// Returns the events that lead from this state to `list`.
+    /// Returns the events that turn this copy into `list`.
     pub(super) fn difference(&self, list: List) -> Vec<Event> {
         let gone = self.keys.keys().filter(|key| !list.has(key));
         let deletes = Vec::from_iter(gone.map(|key| delete(key.clone(), list.revision)));
@@ -172,8 +168,7 @@ impl Known {
 }
 
 impl Held {
-    /// Takes the keys that `list` lacks out of `known`, so that no difference deletes them. If the cluster has
-    /// gone back twice, they join the `earlier` ones.
+    /// Moves the keys that `list` lacks out of `known`, so that its `difference` has no deletes for them. If the cluster was rolled back before, they are added to the `earlier` held keys.
     pub(super) fn begin(known: &mut Known, list: &List, earlier: Option<Held>) -> Held {
         let mut copy = earlier.map_or_else(|| known.clone(), |earlier| earlier.copy);
         copy.keys.extend(known.keys.clone());
@@ -183,7 +178,7 @@ impl Held {
         Held { copy, loss }
     }
 
-    /// Notes a reported event, before `known` applies it.
+    /// Updates the count of missing keys for an event. Call it before `known` applies that event.
     pub(super) fn note(&mut self, event: &Event, known: &Known) {
         let Some(version) = self.copy.keys.get(event.key()) else { return };
         let weight = usize::from(!version.is_leased);
@@ -197,7 +192,7 @@ impl Held {
         }
     }
 
-    /// Returns true once half of the keys are back.
+    /// Returns true once at least half of the keys are back, so that the held deletes can be delivered.
     pub(super) fn is_over(&self) -> bool {
         !self.loss.is_most()
     }
@@ -208,7 +203,7 @@ impl Held {
         missing.map(|key| delete(key, known.revision))
     }
 
-    /// Returns the missing keys to `known`, so that its next difference covers them.
+    /// Moves the held keys back into `known`, so that its next `difference` deletes those that are still missing.
     pub(super) fn give_back(self, known: &mut Known) {
         for (key, version) in self.copy.keys {
             known.keys.entry(key).or_insert(version);
@@ -217,7 +212,7 @@ impl Held {
 }
 
 impl Version {
-    /// Includes the value, because revisions repeat after a rollback.
+    /// Hashes the value as well as the revisions, because after a rollback the same revision can have another value.
     fn of(pair: &KeyValue) -> Version {
         let mut hasher = DefaultHasher::new();
         (pair.create_revision, pair.mod_revision, pair.version, pair.lease).hash(&mut hasher);

@@ -1,4 +1,4 @@
-//! Pins the bytes of the handshake that released servers expect. Never change one.
+//! Pins the bytes of the handshake that released servers expect. Never change these bytes, or this release cannot connect to them.
 
 use super::*;
 use crate::rpc::peer::frame;

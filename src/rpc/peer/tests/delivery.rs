@@ -1,4 +1,4 @@
-//! Tests of links: messages arrive whole and in order while both ends live.
+//! Tests that links deliver messages whole and in order while both ends are running.
 
 use bytes::Buf;
 use futures_lite::future::or;
@@ -223,7 +223,7 @@ fn a_peer_that_does_not_read_uses_bounded_memory_and_does_not_block_others() {
         let _never_read = accept_by_hand(&listener, B).await;
         until("the link is up", || a.seen.is_up(B)).await;
         let mebibyte = vec![1; 1 << 20];
-        // The socket's buffer does not matter: nothing is written before this turn ends.
+        // The size of the socket's buffer does not matter, because nothing is written until this task yields.
         let taken = (0..1000).take_while(|_| a.send(B, &mebibyte)).count();
         assert!((32..=33).contains(&taken), "{taken} MiB were taken in one turn");
         assert!(a.seen.is_up(B), "a slow peer is not a lost one");
@@ -240,7 +240,7 @@ fn keepalives_keep_an_idle_link_up_and_are_not_delivered() {
         let a = Node::member(A);
         let b = Node::member(B);
         a.link_to(B, &b).await;
-        // A silent link times out meanwhile, which shows that enough time has passed.
+        // Wait until a second link without keepalives times out, which shows that more than the idle timeout has passed.
         let silent = raw_link(C, &b).await;
         assert!(is_closed(&silent).await);
         assert!(a.seen.is_up(B) && b.seen.bodies().is_empty());

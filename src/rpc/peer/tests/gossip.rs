@@ -7,7 +7,7 @@ use super::*;
 #[test]
 fn a_push_pull_brings_one_reply() {
     run(async {
-        // A new server asks a member, and learns of the cluster this way.
+        // A new server sends a push-pull to a member, which is how it discovers the cluster.
         let a = Node::outsider(A);
         let b = Node::member(B);
         a.transport.push_pull(b.target(), "hello".into());
@@ -114,7 +114,7 @@ fn a_server_with_several_addresses_sends_from_that_of_the_route_while_it_has_it(
         };
 
         assert_eq!(source_at(&b).await, a.target());
-        // The kernel routes to all of loopback from its first address, however near another one is.
+        // The kernel uses the first loopback address as the source for all of loopback, even if another one is closer to the destination.
         assert_eq!(source_at(&c).await, a.target());
         c.transport.send_packet(further.clone(), "ack".into());
         until("the answer came", || !a.seen.packets.borrow().is_empty()).await;

@@ -1,4 +1,4 @@
-//! Tests of two or three transports on one executor, and of raw connections to one.
+//! Tests of two or three transports on one executor, and of raw connections to a transport.
 
 use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
@@ -46,13 +46,13 @@ struct Seen {
     callers: RefCell<Vec<NodeId>>,
     /// The peers whose machine refused a dial.
     refused: RefCell<Vec<NodeId>>,
-    /// The peers whose dial failed otherwise, with the other cluster that refused it.
+    /// The peers whose dial failed for any other reason.
     failed: RefCell<Vec<NodeId>>,
     successors: RefCell<Vec<(NodeId, Successor)>>,
     foreign_dials: RefCell<Vec<ForeignDial>>,
-    /// The answer to those dials.
+    /// The value that `foreign_dial` returns.
     predecessor: Cell<Option<Predecessor>>,
-    /// The ages of the messages that arrived slowly.
+    /// For each progress report of a slowly arriving message, the time since its first part.
     ages: RefCell<Vec<Duration>>,
     named_by: RefCell<Vec<ClusterId>>,
     packets: RefCell<Vec<(String, Bytes)>>,
@@ -169,7 +169,7 @@ impl Node {
         self.transport.send(to, message(body, &[]))
     }
 
-    /// Makes a link to `peer` and waits until both ends have noted it.
+    /// Makes a link to `peer` and waits until both ends have reported it.
     async fn link_to(&self, id: NodeId, peer: &Node) {
         self.transport.set_peer(id, peer.addr().to_string());
         until("the link is up", || self.seen.is_up(id)).await;
@@ -208,7 +208,7 @@ pub(super) fn copied_frame(entries: &[Entry]) -> Vec<u8> {
     [&(body.len() as u32).to_le_bytes()[..], &crc32fast::hash(&body).to_le_bytes(), &body].concat()
 }
 
-/// Sends more appends at once than the buffers of a socket take, so that writes end within parts.
+/// Sends more appends at once than a socket's buffers can hold, so that writes end in the middle of messages.
 async fn exchange_large_appends(a: &Node, b: &Node) {
     a.link_to(b.id, b).await;
     let sizes = [1_000_000, 50, 4_095, 4_096, 70_001, 300, 16 << 10];
@@ -255,7 +255,7 @@ async fn until(what: &str, condition: impl Fn() -> bool) {
     }
 }
 
-/// Returns the state of a dialer that this test controls.
+/// Returns the local state for a dialer that the test drives directly, without a transport.
 fn non_member(node: NodeId, cluster: Option<ClusterId>) -> LocalNode {
     LocalNode {
         node,

@@ -14,7 +14,7 @@ use crate::rpc::tls::{NamedFile, PeerRule};
 
 /// The serial number of all certificates.
 const SERIAL: u64 = 0x8001;
-/// The sender that tunnels state. Nothing is sent to it.
+/// The sender address that the tunnels announce. Nothing is sent to it.
 const SENDER: &str = "sender:1";
 
 /// A CA and the files that it has signed.

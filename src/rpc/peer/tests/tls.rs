@@ -42,7 +42,7 @@ fn listening(node: NodeId, tls: Option<&TlsConfig>, scheme: Scheme) -> Node {
     node
 }
 
-/// Returns the reason why `from` gets no answer of `to`.
+/// Returns the error with which `from` fails to get a reply from `to`.
 async fn refused(from: &Node, to: &Node) -> String {
     from.transport.push_pull(to.target(), Bytes::from_static(b"hello"));
     from.replies(1).await.remove(0).expect_err("it must be refused")
@@ -141,7 +141,7 @@ fn plaintext_members_are_reached_while_the_cluster_changes_to_tls() {
         let strict = member(A, tls);
         let plaintext = member(B, None);
         assert!(!refused(&strict, &plaintext).await.is_empty(), "it never falls back");
-        // First, one of three has been restarted; then all; then one without plaintext.
+        // Three stages of a rolling change to TLS: the other member is still plaintext, accepts both, or accepts only TLS.
         for (of_b, scheme) in [(None, Scheme::Plaintext), (tls, Scheme::Either), (tls, Scheme::Tls)]
         {
             let a = listening(A, tls, Scheme::Either);

@@ -1,4 +1,4 @@
-//! Tests leaves of X.509 version 1 and with `CA:TRUE`, and compares verdicts with Go's.
+//! Tests leaf certificates of X.509 version 1 and with `CA:TRUE`, and checks that mökv accepts the same chains as Go.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -154,7 +154,7 @@ fn revocations_and_allowed_names_apply_to_both_kinds() {
     assert_eq!(pass(|it| it.distinguished_name.push(DnType::CommonName, "b")), [false; 2]);
 }
 
-/// Runs a handshake in which both ends show `leaf`, and sign with these keys.
+/// Runs a handshake in which both ends present `leaf`, and sign with these keys.
 fn handshake(
     ca: &Ca,
     leaf: &CertificateDer<'static>,
