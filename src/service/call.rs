@@ -1,4 +1,4 @@
-//! The protocol between a transport and the service, and the state of an open call.
+//! Defines the protocol between a transport (gRPC or HTTP) and the service, and the state of an open call.
 //!
 //! ```text
 //!   transport                service
@@ -14,7 +14,7 @@
 //!            <───────────── End                exactly once; the slot is free again
 //! ```
 //!
-//! A call is a small id, and its state is in a slab of the service.
+//! Both sides refer to a call by a small id. The service keeps the call's state in a slab.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -32,48 +32,47 @@ use crate::replica::WriteKind;
 use crate::store::TxnLimits;
 use crate::types::{EncodedTxn, Format, UserId};
 
-/// The assumed time for an answer to reach its client.
+/// The assumed time for a response to reach its client.
 const ANSWER_MS: u64 = 200;
-/// The longest wait of `GetServers` for a leader. The Go program's resolver allows 5 s.
+/// The maximum time for which `GetServers` waits for a leader. The resolver in the client of mökv's Go predecessor allows 5 s.
 const LEADER_WAIT_MS: u64 = 4_000;
 
 /// The caller of a method, and the options of the call.
 #[derive(Clone, Debug)]
 pub struct Head {
-    /// The address of the client's account.
+    /// The client's IP address, to which budgets are charged.
     pub client: IpAddr,
-    /// The rights of the client.
+    /// The access level that the client's certificate grants.
     pub access: Access,
     /// The proof of the client's identity.
     pub credential: Credential,
     /// The time until the client's deadline. The transport enforces it.
     pub timeout_ms: Option<u64>,
-    /// Fails the call if there has been no leader for long: etcd's `hasleader`.
+    /// Fails the call if the member has had no leader for some time. This is etcd's `hasleader` option.
     pub requires_leader: bool,
     /// The transport cannot [share](super::Encode::put_sharing) values with the store, and sends each
     /// message of a stream whole.
     pub copies_values: bool,
-    /// The call is one of a pipeline, which refuses large responses.
+    /// True if the call arrived in a pipeline, which rejects large responses.
     pub is_pipelined: bool,
-    /// The latest store format of mökv's backups that the client reads. Without one, it gets etcd's format.
+    /// The latest format of mökv backups that the client can read. With `None`, a backup is sent in etcd's format.
     pub backup_format: Option<Format>,
-    /// The client, as records name it.
+    /// The client's address, certificate name and user agent, for logs and statistics.
     pub source: Option<Arc<Source>>,
     /// The size of the request.
     pub request_bytes: u32,
-    /// The time from the head of the call until its request was admitted and read.
+    /// The time from the arrival of the call's headers until its request was admitted and read.
     pub request_ms: u32,
 }
 
 impl Head {
-    /// Returns whether the client has a quirk.
+    /// Returns whether the client's user agent is known to have `quirk`.
     pub(super) fn has(&self, quirk: Quirk) -> bool {
         self.source.as_ref().is_some_and(|source| source.agent.has(quirk))
     }
 }
 
-/// A request with its head. The transport keeps a reference until the call ends, so that the connection's
-/// executor frees it.
+/// A request with its head. The transport keeps a reference until the call ends, so that the request is freed on the connection's executor and not on the service's.
 #[derive(Debug)]
 pub struct Envelope {
     /// The caller and the options.
@@ -85,7 +84,7 @@ pub struct Envelope {
 }
 
 impl Envelope {
-    /// Prepares a request for the service, with the work that needs none of its state.
+    /// Prepares a request for the service. Does the work that needs no service state, so that it runs on the connection's executor.
     #[must_use]
     pub fn new(head: Head, request: Request, limits: TxnLimits) -> Arc<Envelope> {
         let encoded_txn = match &request {
@@ -99,7 +98,7 @@ impl Envelope {
         self.encoded_txn.is_some()
     }
 
-    /// Returns the kind of a write of this request, and its size in the log.
+    /// Returns the kind of `write`, which belongs to this request, and its size in the log.
     pub(super) fn measure(&self, write: &Write) -> (WriteKind, usize) {
         match write {
             Write::Command(command) => (WriteKind::of(command), command.len_bytes()),
@@ -119,22 +118,22 @@ impl Envelope {
     }
 }
 
-/// An event of a call, for the service. Those of ended calls are ignored.
+/// An event that the transport passes to the service. Events of calls that have ended are ignored.
 #[derive(Debug)]
 pub enum Input {
     /// A call begins.
     Open(Arc<Envelope>),
-    /// The transport has refused a request. The service only records that, and ends the call.
+    /// The transport has rejected a request. The service only records the rejection, and ends the call.
     Refused(Box<(Head, Method, Error)>),
-    /// The client's next messages, or none after its last one.
+    /// The client's next messages on a two-way stream. An empty list means that the client has finished sending.
     Messages(Vec<Request>),
     /// The client has taken the response of [`Output::More`].
     Credit,
-    /// The server stops, so the call must end soon with [`Error::ShuttingDown`].
+    /// The server is stopping, so the call must end soon with [`Error::ShuttingDown`].
     Drain,
     /// The client has taken the last response, or no longer waits for it.
     Close,
-    /// Does the same, and states that the client has not got the last response and never will.
+    /// Like [`Input::Close`], but also states that the client has not received the last response and never will.
     Cancel,
 }
 
@@ -145,34 +144,35 @@ impl Input {
     }
 }
 
-/// An event of a call, for the transport.
+/// An instruction from the service to the transport of a call.
 #[derive(Debug)]
 pub enum Output {
-    /// Send this, then answer with [`Input::Credit`].
+    /// Send this response. Pass [`Input::Credit`] to the service once the client has taken it.
     More(Response),
-    /// Answer with [`Input::Messages`].
+    /// Read the client's next messages, and pass them to the service as [`Input::Messages`].
     Receive,
-    /// Send this and report success, then answer with [`Input::Close`].
+    /// Send this final response and report success. Then pass [`Input::Close`] to the service.
     Last(Response),
-    /// The call has ended. Unless it was closed, send the response, if any, and report the result.
+    /// The call has ended. Unless the transport has already closed it, send the response, if any, and report the result.
     End(Result<Option<Response>, Error>),
 }
 
+/// The service's state of one open call.
 pub(super) struct Call {
     pub(super) envelope: Arc<Envelope>,
-    /// Runs in place of the request's handler.
+    /// The stream that the handler returned. Once it is set, the service runs it instead of the handler.
     pub(super) stream: Option<Box<dyn Stream<Request, Response>>>,
     pub(super) progress: Progress,
     pub(super) wait: Wait,
-    /// Its write, while it waits for admission or for the commit.
+    /// The ticket of the call's write, while that write waits for admission or for its commit.
     pub(super) ticket: Option<Ticket>,
-    /// The time of its timer, if the wait has one.
+    /// The time at which the current wait times out, if it has a timeout.
     pub(super) timer_ms: Option<u64>,
-    /// The transport or the service has closed the call, which ends when its wait does.
+    /// True if the transport or the service has closed the call. The call then ends as soon as its current wait does.
     pub(super) is_closed: bool,
-    /// The result of a closed call whose stream needs further turns to free its state.
+    /// The result of a closed call whose stream needs more time slices to free its state.
     pub(super) result: Option<Box<Result<Option<Response>, Error>>>,
-    /// [`Output::Receive`] is unanswered, or the client has sent its last message.
+    /// True while [`Output::Receive`] is outstanding, and after the client's last message. No further `Receive` is sent then.
     pub(super) is_receiving: bool,
     pub(super) opened_ms: u64,
     pub(super) trace: Trace,
@@ -210,6 +210,7 @@ impl Call {
             caller: Caller::UNCHECKED,
             permits: None,
         };
+
         let times = Times { request_ms: head.request_ms, ..Times::default() };
         Call {
             envelope,
@@ -226,12 +227,12 @@ impl Call {
         }
     }
 
-    /// Creates a call of the same caller that has waited along with this one.
+    /// Creates a call for another request of the same caller, as if it had waited together with this call. It copies the current wait and the measured times.
     pub(super) fn beside(&self, envelope: Arc<Envelope>, limits: &Limits) -> Call {
         let mut call = Call::new(envelope, limits, self.opened_ms);
         call.wait = self.wait;
 
-        // The check of this call has covered only its own keys.
+        // The permission check of `self` covered only its own keys, so the new call must be checked again.
         call.progress.caller = Caller { checked: None, ..self.progress.caller };
 
         call.trace.times = Times { request_ms: call.trace.times.request_ms, ..self.trace.times };
@@ -248,33 +249,33 @@ impl Call {
 /// The event that a call waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Wait {
-    /// The store has all writes that were committed before the call.
+    /// Waits until the store has all writes that were committed before the call.
     ReadIndex,
-    /// The replica admits its write.
+    /// Waits until the replica admits the call's write.
     Admission,
-    /// Its write is applied, or fails.
+    /// Waits until the call's write is applied or fails.
     Commit,
-    /// Another thread has run its job.
+    /// Waits until another thread has run the call's authentication job.
     Job,
-    /// A budget grants its claim.
+    /// Waits until a budget grants the call's claim.
     Budget,
-    /// The calls before it in the queue of turns have run.
+    /// Waits in the run queue for a time slice.
     Turn,
-    /// Its timer expires.
+    /// Waits until the call's timer expires.
     Sleep,
-    /// Its client sends a message, one of its watchers is woken, or its timer expires.
+    /// Waits until the client sends a message, one of the call's watchers is woken, or the timer expires.
     Idle,
-    /// The executor of its connection sends its events.
+    /// The watch stream is offloaded: the worker that has its connection sends its events.
     Lent,
-    /// That executor gives the stream back.
+    /// Waits until the worker returns an offloaded watch stream that the service has recalled.
     Return,
-    /// Its client takes a response that others will follow.
+    /// Waits until the client takes a response that is not the last one.
     Credit,
-    /// Its client takes the last response.
+    /// Waits until the client takes the last response.
     Close,
 }
 
-/// Returns the time for which a call with this timeout may wait, so that its client still gets a definite answer.
+/// Returns how long a call with this timeout may wait. The wait ends slightly before the deadline, so that the client gets a definite error instead of a timeout with an unknown outcome.
 pub(super) fn patience_ms(timeout_ms: Option<u64>, limits: &Limits) -> u64 {
     timeout_ms.map_or(limits.max_wait_ms, |timeout_ms| timeout_ms - ANSWER_MS.min(timeout_ms / 4))
 }

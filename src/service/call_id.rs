@@ -1,19 +1,18 @@
-//! The id of a call.
+//! Defines the id by which the transports and the service refer to a call.
 
 use std::ops::RangeInclusive;
 
-/// The executor that runs the service. It has the whole store, and needs no copy.
+/// The executor that runs the service. It has the whole store, so it keeps no shard with a copy of the keys.
 pub const SERVICE_EXECUTOR: usize = 0;
 
-/// Names a call. The executor of its connection chooses the slot, and may use it for the next
-/// generation once the call has ended.
+/// Identifies a call. The executor of the call's connection chooses the slot. After the call has ended, the slot may be reused with the next generation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CallId {
     /// The executor of the call's connection.
     pub executor: u16,
     /// A small number that no other open call of that executor has.
     pub slot: u32,
-    /// Tells the call from earlier ones in its slot.
+    /// Distinguishes the call from earlier calls in the same slot.
     pub generation: u32,
 }
 

@@ -1,7 +1,6 @@
-//! Tracks the claims of this process's `Lock` and `Campaign` calls (`store/claim.rs`).
+//! Tracks the claims that this process's `Lock` and `Campaign` calls have on keys in a lock's queue (`store/claim.rs`).
 //!
-//! A withdrawal outlives its call, and is repeated after any failure until it is applied. So is the
-//! revocation of a lease whose put has failed (`handlers/key_ttl.rs`).
+//! A call that ends without the lock must withdraw its claim, or its key would block the queue. The withdrawal outlives the call, and is retried after any failure until it is applied. The same mechanism revokes the lease of a failed put with a TTL (`handlers/key_ttl.rs`).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
@@ -11,30 +10,30 @@ use crate::types::{Command, UserId};
 
 use super::call_id::CallId;
 
-/// The number of unapplied withdrawals at which new candidates are refused.
+/// New `Lock` and `Campaign` calls are rejected while this many withdrawals wait to be applied.
 const MAX_WITHDRAWALS: usize = 1 << 16;
 /// The interval at which failed withdrawals are repeated.
 const RETRY_MS: u64 = 20;
 /// The most withdrawals that are repeated at once.
 const MAX_RETRIES: usize = 1 << 10;
-/// The executor in the reply handle of a withdrawal. No call has it.
+/// The `executor` in the pseudo call id under which a withdrawal is proposed. No real call has this executor.
 const NO_EXECUTOR: u16 = u16::MAX;
 
 #[derive(Default)]
 pub(super) struct Claims {
-    /// Contains all ids of this process.
+    /// The range that contains all claim ids that this process has issued.
     own: Option<RangeInclusive<u64>>,
-    /// The ids of open calls.
+    /// The claim ids of the calls that are still open.
     open: BTreeSet<u64>,
     /// The withdrawals that are not applied, by their reply handles.
     withdrawals: BTreeMap<CallId, Command>,
-    /// Those that have failed, oldest first.
+    /// The withdrawals that have failed and wait for a retry, oldest first.
     failed: VecDeque<CallId>,
     retry_at_ms: u64,
 }
 
 impl Claims {
-    /// Returns the id for a new call, unless too many withdrawals wait.
+    /// Returns a new claim id for a call, or `None` if too many withdrawals are waiting.
     pub(super) fn open(&mut self, replica: &mut Replica<CallId>) -> Option<u64> {
         if self.withdrawals.len() >= MAX_WITHDRAWALS {
             return None;
@@ -45,7 +44,7 @@ impl Claims {
         Some(id)
     }
 
-    /// Returns this process's oldest claim among the ascending `ids`, if its call was granted the lock.
+    /// Returns this process's oldest claim among the ascending `ids`, if its call was granted the lock. That is the case if the call has ended without a pending withdrawal.
     pub(super) fn granted(&self, ids: &[u64]) -> Option<u64> {
         let own = self.own.as_ref()?;
         let id = *ids.get(ids.partition_point(|id| id < own.start()))?;
@@ -53,7 +52,7 @@ impl Claims {
         (own.contains(&id) && !may_end).then_some(id)
     }
 
-    /// Notes the end of a call, and logs its withdrawal if it has one.
+    /// Records the end of the call with claim `id`, and proposes its withdrawal if it has one.
     pub(super) fn close(
         &mut self,
         id: u64,
@@ -62,19 +61,19 @@ impl Claims {
         now_ms: u64,
     ) {
         self.open.remove(&id);
-        // The caller may have lost its rights, and its key would then block the queue.
+        // Propose as the server: the caller may have lost its permission, and its key would then block the queue.
         if let Some(command) = withdrawal.map(|command| command.by(UserId::SERVER)) {
             self.withdrawals.insert(handle(id), command.clone());
             replica.request_write(handle(id), command, now_ms);
         }
     }
 
-    /// Notes that a write was applied. Ignores those that are no withdrawals.
+    /// Records that a write was applied. Ignores writes that are not withdrawals.
     pub(super) fn written(&mut self, reply: CallId) {
         self.withdrawals.remove(&reply);
     }
 
-    /// Notes that a write has failed. Ignores those that are no withdrawals.
+    /// Schedules a retry for a failed write. Ignores writes that are not withdrawals.
     pub(super) fn failed(&mut self, reply: CallId, now_ms: u64) {
         if self.withdrawals.contains_key(&reply) {
             if self.failed.is_empty() {
@@ -107,7 +106,7 @@ impl Claims {
     }
 }
 
-/// Returns the reply handle for the withdrawal of a claim.
+/// Returns the pseudo call id under which the replica reports the result of withdrawing claim `id`.
 fn handle(id: u64) -> CallId {
     CallId { executor: NO_EXECUTOR, slot: (id >> 32) as u32, generation: id as u32 }
 }

@@ -1,21 +1,17 @@
-//! The interface between a handler and the service.
+//! Defines the interface between a handler and the service.
 //!
-//! A handler is a function from its request to its response. To wait, it returns a [`Halt`] with
-//! `?`. The service runs it again from the start when the wait is over, and the same step then
-//! succeeds:
+//! A handler is a function from its request to its response. To wait, it returns a [`Halt`] with `?`. When the wait is over, the service runs the handler again from the start, and the same step then succeeds:
 //!
 //! ```text
-//!   fn get(request, cx) -> Handled<Values> {
-//!       cx.read(request.stale)?;          first run: waits for a read index
+//!   fn get(request, cx) -> HandlerResult<Response> {
+//!       cx.wait_until_readable(..)?;      first run: waits for a read index
 //!       cx.replica.get(&request.key) ...  second run
 //!   }
 //! ```
 //!
-//! So a handler needs no state besides its request, and must have no effect before its last wait.
-//! A call that needs state returns a [`Stream`].
+//! So a handler needs no state besides its request, and must have no side effect before its last wait. A call that needs state returns a [`Stream`].
 //!
-//! As a result, a read or put of one key through etcd's API allocates nothing in the service, and a
-//! write that the log has passed over is simply run again.
+//! As a result, a read or put of one key through etcd's API allocates nothing in the service. A write that was dropped from the log is retried by simply running its handler again.
 
 use std::cell::{Cell, RefCell};
 use std::net::IpAddr;
@@ -40,37 +36,40 @@ use crate::types::{Command, Format, Revision, UserId};
 /// The interval at which a waiting call checks the state of the replica.
 pub(super) const POLL_MS: u64 = 20;
 
-/// The least time after which a stopping server no longer waits for an election.
+/// The minimum time for which a stopping server waits for another member to be elected leader.
 const HANDOVER_MS: u64 = 1_000;
 
 /// The result of one run of a handler.
 pub(super) type Handled<T> = Result<T, Halt>;
 
-/// The reason why a handler has no response.
+/// The reason why a handler returned without a response: it has failed, or must be run again later.
+///
+/// Handlers return this as their error, so that `?` passes on both failures and waits.
 pub(super) enum Halt {
+    /// Ends the call with this error. It is the only variant after which the call does not continue.
     Fail(Error),
     /// Waits until the store has all writes that were committed before now.
     ReadIndex,
-    /// Waits until the write is applied.
+    /// Proposes this write, and waits until it is applied.
     Commit(Write),
-    /// Waits until the driver has run the job.
+    /// Runs this job on another thread, and waits for its result.
     Job(Job),
-    /// Waits for this amount of a budget.
+    /// Waits until the call is granted this amount of a budget.
     Budget(Resource, usize),
-    /// Waits until consensus and other clients have had their turn.
+    /// Yields the executor. The call runs again in a new time slice, after Raft and other clients have run.
     Turn,
     /// Waits for this many milliseconds.
     Sleep(u64),
-    /// Waits for a message of the client, a woken watcher, or this time. The call keeps no budget.
+    /// Waits until the client sends a message, one of the call's watchers is woken, or the optional deadline passes. The call releases all its budgets meanwhile.
     Idle(Option<u64>),
-    /// Has the executor of the connection send the events, until this time at the latest.
+    /// Hands a watch stream to the worker that has its connection. That worker sends the events, at most until the given time.
     Lend(Loan, u64),
 }
 
-/// The write of a call.
+/// The write that a handler asks the service to commit.
 pub(super) enum Write {
     Command(Command),
-    /// The transaction in the call's envelope, as one of this user.
+    /// The transaction that is already encoded in the call's envelope, to be executed as this user.
     EncodedTxn(UserId),
 }
 
@@ -80,7 +79,7 @@ impl<E: Into<Error>> From<E> for Halt {
     }
 }
 
-/// A budget of the service. A call takes them in this order, so that calls cannot deadlock.
+/// Names one of the service's budgets. A call acquires budgets in the order of these variants, so that calls cannot deadlock.
 #[derive(Clone, Copy)]
 pub(super) enum Resource {
     PasswordJobs,
@@ -93,7 +92,7 @@ pub(super) enum Resource {
 
 const RESOURCES: usize = Resource::ResponseBytes as usize + 1;
 
-/// A call's parts of the budgets, by [`Resource`]. Most calls need none.
+/// A call's permit for each budget, indexed by [`Resource`]. It is `None` for the many calls that need no budget.
 pub(super) type Permits = Option<Box<[Permit; RESOURCES]>>;
 
 /// A response, or the stream that produces it. `Q` is the type of the client's messages.
@@ -108,28 +107,27 @@ impl<Q, R> From<R> for Reply<Q, R> {
     }
 }
 
-/// The state of a call that takes several turns.
+/// The state of a call that runs over several time slices. `Q` is the type of the client's messages, and `R` that of the responses.
 pub(super) trait Stream<Q, R> {
-    /// Does one turn of work. It is called only when the client has taken the last response.
+    /// Does one time slice of work. It is called only after the client has taken the previous response.
     fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<R>>;
 
-    /// Returns whether the stream takes further messages of its client. Once true, they may come at
-    /// any later time.
+    /// Returns whether the stream is ready for more messages from its client. Once it has returned true, the messages may arrive at any later time.
     fn is_receptive(&self) -> bool {
         false
     }
 
-    /// Takes messages of the client, or none after its last one.
+    /// Accepts messages from the client. An empty list means that the client has finished sending.
     fn receive(&mut self, _messages: Vec<Q>) {}
 
-    /// Learns that the call must end with `cause`. Returns true if the stream has last responses, and then fails with
-    /// `cause` by itself. Otherwise the call ends at once.
+    /// Notifies the stream that the call must end with `cause`.
+    ///
+    /// Returns true if the stream has final responses to send, after which it must fail with `cause` itself. If it returns false, the service ends the call at once.
     fn dismiss(&mut self, _cause: &Error, _cx: &Context<'_>) -> bool {
         false
     }
 
-    /// Frees about `max_items` keys or watchers of a call that is ending. Returns false if further
-    /// ones are left. The call then ends in a later turn.
+    /// Frees about `max_items` keys or watchers of a call that is ending. Returns false if more are left, and is then called again in a later time slice.
     fn shed(&mut self, _max_items: usize, _cx: &mut Context<'_>) -> bool {
         true
     }
@@ -138,46 +136,49 @@ pub(super) trait Stream<Q, R> {
     fn close(&mut self, _cx: &mut Context<'_>) {}
 }
 
-/// The result of a stream's turn.
+/// The result of one step of a stream.
 pub(super) enum Next<R> {
+    /// Sends this response. More will follow.
     More(R),
+    /// Sends this response, and ends the call.
     Last(R),
+    /// Ends the call without another response.
     End,
 }
 
 /// The state of the service that handlers share.
 pub(super) struct Shared {
     pub(super) limits: Limits,
-    /// By [`Resource`].
+    /// The budgets, indexed by [`Resource`].
     pub(super) budgets: [Budget; RESOURCES],
-    /// See [`Limits::watcher_bytes`].
+    /// The memory budget for the state of watches. See [`Limits::watcher_bytes`].
     pub(super) watch_memory: Budget,
-    /// Signs the tokens of logins, in place of `tokens`.
+    /// The JWT keys. If they are set, logins get a JWT instead of a simple token.
     pub(super) jwt: Option<Arc<Jwt>>,
     /// The time when the shutdown began.
     pub(super) draining_since_ms: Option<u64>,
-    /// The last time when a leader was known. `None` once that is longer ago than an election takes.
+    /// The last time at which this member knew a leader. It becomes `None` once the leader has been missing for longer than an election takes.
     pub(super) led_at_ms: Option<u64>,
     pub(super) tokens: RefCell<Tokens>,
-    /// The failed checks of passwords since their queue was last empty.
+    /// The number of failed password checks since the queue for those checks was last empty.
     pub(super) wrong_passwords: Cell<u64>,
     pub(super) claims: RefCell<Claims>,
     pub(super) loans: RefCell<Loans>,
     pub(super) renewals: RefCell<DeferredRenewals>,
-    /// The watches that the running stream has refused for lack of a right or of memory.
+    /// The watches that the running stream has rejected for lack of permission or memory. The service logs them after the run.
     pub(super) refused_watches: RefCell<Vec<(Filter, Error)>>,
-    /// The watches that it has ended as compacted.
+    /// The watches that the running stream has ended as compacted. The service logs them after the run.
     pub(super) compacted_watches: RefCell<Vec<Filter>>,
 }
 
 /// The result of the last check of a call's credential.
 #[derive(Clone, Copy)]
 pub(super) struct Caller {
-    /// [`UserId::NOBODY`] without access control. Only a stream of watches runs with an error.
+    /// The authenticated user, or [`UserId::NOBODY`] without access control. Only a watch stream keeps running if this is an error.
     pub(super) user: Result<UserId, AuthError>,
-    /// The credential has passed a check.
+    /// True if the credential has passed a check at any time during this call.
     pub(super) was_valid: bool,
-    /// The version of the users and roles at the check.
+    /// The version of the users and roles at the last check. The call is checked again if this is `None` or out of date.
     pub(super) checked: Option<u64>,
 }
 
@@ -186,31 +187,32 @@ impl Caller {
         Caller { user: Ok(UserId::NOBODY), was_valid: false, checked: None };
 }
 
-/// The waits that a call has behind it.
+/// The state of a call that persists between runs of its handler: the client's properties, the results of finished waits, and the budgets that it holds.
 pub(super) struct Progress {
     pub(super) client: IpAddr,
-    /// The client's port, which tells its connections apart.
+    /// The client's port, which distinguishes the connections of one address.
     pub(super) port: u16,
-    /// The time when the call stops waiting, so that its client gets a definite answer.
+    /// The time at which the call stops waiting. It precedes the client's deadline, so that the client gets a definite error.
     pub(super) give_up_ms: u64,
     pub(super) has_read_index: bool,
     /// The request is a transaction that the transport has checked and encoded.
     pub(super) is_txn_encoded: bool,
     pub(super) copies_values: bool,
     pub(super) is_pipelined: bool,
-    /// The server makes the call for a page such as `/readyz`, and ignores the keys that it finds.
+    /// True if the server made this call itself, for a page such as `/readyz`. The keys that it reads are ignored.
     pub(super) is_health_check: bool,
-    /// The caller is etcd's Go client, which closes an established watch without the server's reason.
+    /// True if the caller is etcd's Go client, which hides the server's reason when an established watch is cancelled.
     pub(super) drops_cancel_reasons: bool,
-    /// The caller is mökv's own client, whose watch must not resume below the compaction.
+    /// True if the caller is mökv's own client. It needs old revisions to detect a rolled-back cluster, so its watches must not resume below the compacted revision.
     pub(super) checks_lineage: bool,
-    /// The caller of `GetServers` may keep the answer until one of its connections breaks.
+    /// True if the caller of `GetServers` may cache the response until one of its connections breaks.
     pub(super) keeps_server_list: bool,
     pub(super) backup_format: Option<Format>,
+    /// The result of the call's write, from its application until the handler takes it.
     pub(super) applied: Option<Applied>,
-    /// The revision after the call's write, if its response takes further turns.
+    /// The revision after the call's write. It is set only if the write was executed and its response needs more time slices.
     pub(super) executed_at: Option<Revision>,
-    /// The call's last command is in flight, or its outcome is unknown.
+    /// True while the call's last command is in flight, or if its outcome is unknown.
     pub(super) is_in_doubt: bool,
     /// The transport has reported that the client did not get the last response.
     pub(super) is_cancelled: bool,
@@ -226,6 +228,7 @@ pub(super) struct Context<'a> {
     pub(super) shared: &'a Shared,
     pub(super) id: CallId,
     pub(super) progress: &'a mut Progress,
+    /// True if this run was scheduled from the run queue. Otherwise the handler may do only a little work.
     pub(super) has_turn: bool,
     pub(super) now_ms: u64,
 }
@@ -272,22 +275,23 @@ impl Shared {
         self.draining_since_ms.is_none() && replica.is_ready()
     }
 
-    /// Returns true, once, when there has been no leader for longer than an election takes.
+    /// Tracks whether this member has a leader. Returns true once per outage, when the leader has been missing for longer than an election takes.
     pub(super) fn notice_outage(&mut self, replica: &Replica<CallId>, now_ms: u64) -> bool {
         let has_leader = replica.raft().leadership().1.is_some();
         if has_leader || self.led_at_ms.is_some() && replica.is_electing(now_ms) {
             self.led_at_ms = Some(now_ms);
         }
+
         let limit_ms = self.limits.max_leaderless_ms.max(3 * replica.timing().settle_ms());
         self.led_at_ms.take_if(|at_ms| now_ms >= *at_ms + limit_ms).is_some()
     }
 
-    /// Continues a shutdown. Without a leader, calls fail instead of delaying it.
+    /// Continues a shutdown, if one has begun, by transferring leadership. If there is no leader when the handover time ends, stops the replica, so that waiting calls fail instead of delaying the shutdown.
     pub(super) fn hand_over(&self, replica: &mut Replica<CallId>, now_ms: u64) {
         let Some(ends_ms) = self.handover_ends_ms(replica) else { return };
         replica.announce_stop();
         if replica.raft().leadership().1.is_some() {
-            // Refused on a follower, and during another transfer.
+            // The error is ignored: the transfer is rejected on a follower, and while another transfer is running.
             let _ = replica.transfer_leadership(None, now_ms);
         } else if now_ms >= ends_ms {
             replica.input(crate::replica::Input::Stop, now_ms);
@@ -301,12 +305,12 @@ impl Shared {
 }
 
 impl Progress {
-    /// Returns a short wait, or `error` if the call has no time left.
+    /// Returns a short sleep, after which the handler runs again, or `error` if the call has no time left.
     pub(super) fn poll_or(&self, error: Error, now_ms: u64) -> Halt {
         if now_ms < self.give_up_ms { Halt::Sleep(POLL_MS) } else { error.into() }
     }
 
-    /// Returns the error of a stream that ends for `cause`. An executed write must not be reported as refused.
+    /// Returns the error to report for a stream that ends because of `cause`. If the call's write was already executed, the error says so, because the client must not take it for a rejection.
     pub(super) fn failure(&self, cause: Error) -> Error {
         match self.executed_at {
             Some(at) if cause != Error::Unsent => Error::PrevKvsUnsent(at.0, cause.reason()),
@@ -319,7 +323,7 @@ impl Progress {
         self.permits.iter_mut().flat_map(|it| it.iter_mut()).for_each(Permit::suspend);
     }
 
-    /// Returns whether the call has all its budgets again.
+    /// Acquires the suspended budgets again. Returns false if the call would have to wait for one of them.
     pub(super) fn resume_permits(&mut self) -> bool {
         self.permits.iter_mut().flat_map(|it| it.iter_mut()).all(Permit::resume)
     }
@@ -331,40 +335,44 @@ impl Progress {
 }
 
 impl Context<'_> {
-    /// Waits until the store may be read. A stale read does not wait, and needs no quorum.
+    /// Waits until the store may be read. A linearizable read waits for a read index. A stale read needs no quorum, and either succeeds or fails at once.
     pub(super) fn read(&mut self, is_stale: bool) -> Handled<()> {
         if is_stale {
             if !self.progress.is_health_check {
                 self.replica.note_stale_read(self.now_ms);
             }
             let reason = self.replica.sends_readers_away();
-            return reason.map_or_else(|| self.inspect(), |it| Err(it.into()));
+            return match reason {
+                Some(reason) => Err(reason.into()),
+                None => self.inspect(),
+            };
         }
+
         if !self.progress.has_read_index {
             return Err(Halt::ReadIndex);
         }
         self.whole_store()
     }
 
-    /// Fails unless the store may be read to describe this member. That works while clients are sent away.
+    /// Fails unless this member has caught up with a leader since it started. Unlike a read, this succeeds while the member rejects client calls, so status requests use it.
     pub(super) fn inspect(&self) -> Handled<()> {
         self.replica.has_caught_up().ok_or(Error::NotCaughtUp.into())
     }
 
-    /// Waits while a snapshot replaces the store. That may begin between two runs of a handler.
+    /// Waits while the store is incomplete, as when a snapshot is replacing it. That may begin between two runs of a handler.
     pub(super) fn whole_store(&self) -> Handled<()> {
         if self.replica.has_caught_up() { Ok(()) } else { Err(self.poll_or(Error::NotCaughtUp)) }
     }
 
-    /// Fails unless the cluster has this format. An older member could not apply a command that needs it.
+    /// Fails unless the store has at least `format`, because a member of an older release could not apply a command that needs it.
     ///
-    /// A leader of this release raises the store to an [automatic](Format::AUTOMATIC) format by itself, so the call
-    /// waits for that. Advising to finalize the upgrade would rule out a rollback for no reason.
+    /// A leader of this release upgrades the store to an [automatic](Format::AUTOMATIC) format by itself, so the call waits for that. Advising the operator to finalize the upgrade would needlessly rule out a rollback.
     pub(super) fn require_format(&mut self, format: Format) -> Handled<()> {
         if self.replica.store().format() >= format {
             return Ok(());
         }
-        // The client may just have finished the upgrade through another member.
+
+        // Catch up first: the client may just have finalized the upgrade through another member.
         self.read(false)?;
         if format <= Format::AUTOMATIC {
             return Err(self.poll_or(Error::NotUpgraded));
@@ -372,7 +380,7 @@ impl Context<'_> {
         Err(Error::UnfinishedUpgrade.into())
     }
 
-    /// Waits until a command is applied. `command` is called again if the write must be repeated.
+    /// Proposes the command that `command` builds, and returns its result in the run after it was applied. `command` is called again if the write must be retried.
     pub(super) fn commit(
         &mut self,
         command: impl FnOnce(&mut Self) -> Handled<Command>,
@@ -387,7 +395,7 @@ impl Context<'_> {
         Ok((self.header_at(revision), result?))
     }
 
-    /// Returns the rights of the caller.
+    /// Returns the permissions of the caller.
     pub(super) fn rights(&self) -> Result<Rights<'_>, AuthError> {
         self.replica.store().auth().rights(self.progress.caller.user?)
     }
@@ -396,7 +404,7 @@ impl Context<'_> {
         self.replica.raft().leadership().1.is_some()
     }
 
-    /// Waits while an election is likely to end soon. A handler then need not decide on stale data.
+    /// Waits while an election is likely to end soon, so that the handler need not decide on stale data.
     pub(super) fn outlast_election(&self) -> Handled<()> {
         let is_electing = !self.has_leader() && self.shared.led_at_ms.is_some();
         let may_wait = self.now_ms < self.progress.give_up_ms;
@@ -407,13 +415,14 @@ impl Context<'_> {
         ResponseHeader { revision: revision.0.cast_signed(), ..self.replica.header() }
     }
 
-    /// Waits for a turn. A handler needs one before it visits more than a few keys.
+    /// Yields unless the call is running in a time slice of its own. A handler must call this before it visits more than a few keys.
     pub(super) fn turn(&self) -> Handled<()> {
         if self.has_turn { Ok(()) } else { Err(Halt::Turn) }
     }
 
-    /// Waits for a part of a budget, which the call then holds until its client has the response.
-    /// A call waits only once for each budget. Later amounts replace the first one.
+    /// Waits for `amount` of a budget, which the call then holds until its client has taken the response. Small amounts are free.
+    ///
+    /// A call waits only once for each budget. A later reservation replaces the amount without waiting.
     pub(super) fn reserve(&mut self, resource: Resource, amount: usize) -> Handled<()> {
         let exempt = match resource {
             Resource::TxnKeys => self.shared.limits.small_txn_keys,
@@ -428,14 +437,14 @@ impl Context<'_> {
         Err(Halt::Budget(resource, amount))
     }
 
-    /// Returns the call's part of a budget. A stream then waits its turn again for its next response.
+    /// Returns the call's share of a budget. A stream must then queue for that budget again before its next response.
     pub(super) fn release(&mut self, resource: Resource) {
         if let Some(permits) = &mut self.progress.permits {
             permits[resource as usize].charge(0);
         }
     }
 
-    /// Returns a short wait, or `error` if the call has no time left.
+    /// Returns a short sleep, after which the handler runs again, or `error` if the call has no time left.
     pub(super) fn poll_or(&self, error: Error) -> Halt {
         self.progress.poll_or(error, self.now_ms)
     }

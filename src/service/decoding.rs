@@ -1,7 +1,6 @@
-//! Counts the elements of a request's repeated fields before it is decoded.
+//! Counts the elements of a request's repeated fields before it is decoded, to bound the memory of the decoded request.
 //!
-//! An operation of two bytes takes hundreds once it is decoded. Other fields take no more than their
-//! bytes. Only transactions, the filters of watches and the URLs of members are repeated in requests.
+//! A transaction operation of two bytes takes hundreds once it is decoded. Other fields take no more memory than their encoding. The only repeated fields in requests are those of transactions, the filters of watches and the URLs of members.
 
 use prost::encoding::{WireType, decode_key, decode_varint};
 
@@ -12,25 +11,24 @@ use crate::types::ChangeRefusal;
 
 /// The memory of a decoded operation or compare, in a vector that grows by doubling.
 const OPERATION_BYTES: usize = 2 * size_of::<RequestOp>();
-/// The depth at which prost refuses a message.
+/// The nesting depth at which prost rejects a message.
 const MAX_DEPTH: usize = 100;
 
 const _: () = assert!(size_of::<Compare>() <= size_of::<RequestOp>());
 
-/// A message that has repeated fields, or contains one that has.
+/// A type of protobuf message that has repeated fields, directly or in a nested message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Nesting {
     Txn,
     Operation,
     Watch,
     WatchCreate,
-    /// A message whose field with this number has URLs.
+    /// A message with a repeated field of URLs, which has this field number.
     Urls(u32),
 }
 
 impl Nesting {
-    /// Returns the memory of a decoded message beside its bytes. Without the message, it returns the
-    /// most that one of this length can have.
+    /// Returns the memory that the decoded elements need in addition to the encoded bytes. If `message` is `None`, returns the upper bound for any message of `len_bytes`.
     pub(super) fn element_bytes(
         self,
         len_bytes: usize,
@@ -47,7 +45,7 @@ impl Nesting {
             }
     }
 
-    /// Returns the number of elements. Decoding reports what is malformed.
+    /// Returns the number of elements, or an error if there are too many. Malformed input is left for the decoder to report.
     pub(super) fn check(self, message: &[u8], limits: TxnLimits) -> Result<usize, Error> {
         let mut elements = 0;
         let most = limits.all_operations();
@@ -60,7 +58,7 @@ impl Nesting {
         }
     }
 
-    /// Adds the elements of a message, up to the first malformed field or just beyond the limit.
+    /// Adds the elements of a message to `elements`. Stops at the first malformed field, or once the count exceeds `most`.
     fn count(self, mut rest: &[u8], depth: usize, most: usize, elements: &mut usize) -> Option<()> {
         while !rest.is_empty() && *elements <= most && depth <= MAX_DEPTH {
             let (number, wire_type) = decode_key(&mut rest).ok()?;
@@ -71,22 +69,25 @@ impl Nesting {
                 }
                 WireType::ThirtyTwoBit => 4,
                 WireType::SixtyFourBit => 8,
-                // Decoding skips a group. Its fields are counted like those around it.
+                // The decoder skips protobuf groups. Here their fields are counted as if they belonged to the enclosing message.
                 WireType::StartGroup | WireType::EndGroup => 0,
             };
             let field = rest.split_off(..len_bytes)?;
+
+            // The numbers are the field numbers in etcd's proto files.
             let (added, inner) = match (self, number) {
                 (Nesting::Txn, 1) => (1, None),
                 (Nesting::Txn, 2 | 3) => (1, Some(Nesting::Operation)),
                 (Nesting::Operation, 4) => (0, Some(Nesting::Txn)),
                 (Nesting::Watch, 1) => (0, Some(Nesting::WatchCreate)),
-                // A packed filter has at least one byte.
+                // In a packed field, each filter takes at least one byte, so the length bounds their number.
                 (Nesting::WatchCreate, 5) => (field.len().max(1), None),
                 (Nesting::Urls(urls), _) => (usize::from(number == urls), None),
                 _ => (0, None),
             };
+
             *elements += added;
-            // A malformed field may lie in a group, and decoding then goes on behind it.
+            // Keep counting after a malformed nested message: it may lie in a group, which the decoder skips without failing.
             let _is_whole = inner.map(|inner| inner.count(field, depth + 1, most, elements));
         }
         Some(())

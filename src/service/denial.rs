@@ -1,8 +1,6 @@
-//! Decides what a refusal tells its caller: the permission that it lacks, or the usage of a quota. The errors of all
-//! interfaces pass here.
+//! Decides which details a caller sees when its request is denied: the permission that it lacks, or the usage of a quota. The errors of all APIs pass through here.
 //!
-//! The text of a denial has only the caller's own name, and keys of its own request. The keys of a lease may be another user's, so
-//! they are never named.
+//! The text of a denial contains only the caller's own name, and keys from its own request. The keys of a lease may belong to another user, so they are never named.
 
 use super::error::{Error, QuotaRefusal, quoted};
 use super::guard;
@@ -14,7 +12,7 @@ use crate::proto::v3lockpb::LockRequest;
 use crate::store::{Auth, AuthError, Denied, Rights, StoreError, Use};
 use crate::types::UserId;
 
-/// Gives the error of `request` the details that `user` may see.
+/// Adjusts the error of `request` so that it has exactly the details that `user` may see.
 pub(super) fn adapt(
     error: &mut Error,
     request: &Request,
@@ -37,7 +35,7 @@ pub(super) fn adapt(
     }
 }
 
-/// Describes why `request` was refused with [`AuthError::PermissionDenied`].
+/// Describes why `request` was rejected with [`AuthError::PermissionDenied`].
 fn describe(request: &Request, user: Result<UserId, AuthError>, auth: &Auth) -> String {
     let known = user.ok().and_then(|user| Some((auth.name_of(user)?, auth.rights(user).ok()?)));
     let Some((name, rights)) = known else {
@@ -50,13 +48,13 @@ fn describe(request: &Request, user: Result<UserId, AuthError>, auth: &Auth) -> 
             format!("may not {verb} {}", describe_keys(&key, &range_end))
         }
         Err(None) => "lacks the role root".to_owned(),
-        // The request shows all other needs.
+        // All keys in the request are permitted, so the denial must concern the keys attached to a lease.
         Ok(()) => "may not use every key of the lease".to_owned(),
     };
     format!("user {} {lack}", quoted(name.as_bytes()))
 }
 
-/// Repeats the check of the guard, and adds that of a candidate's own key, which only apply makes.
+/// Repeats the permission check of `guard.rs`. For a lock or a campaign, also checks the permission to write the queue's keys, which is otherwise checked only at apply.
 fn check(request: &Request, rights: Rights<'_>) -> Result<(), AuthError> {
     guard::check(request, request.method().row().right, rights)?;
 

@@ -1,7 +1,6 @@
 //! Runs the handlers of the open calls, and keeps track of what each call waits for.
 //!
-//! A handler runs at once when its call opens, gets its read index or is committed. After any other
-//! wait it runs in a turn ([`Service::work`]), which the driver gives the priority of clients.
+//! A handler runs at once when its call opens, gets its read index or is committed. After any other wait, the call joins the run queue and runs in a time slice ([`Service::work`]). The driver schedules those slices with the priority of client work.
 
 mod batches;
 mod dismissals;
@@ -48,7 +47,7 @@ use owners::Owners;
 use records::Recorder;
 use writes::Queued;
 
-/// The keys or watchers that a call frees outside a turn. A connection ends all its calls at once.
+/// The maximum number of keys or watchers that an ending call frees outside a time slice. It is small because a closing connection ends all its calls at once.
 const FEW_ITEMS: usize = 8;
 
 /// The settings of a service.
@@ -56,34 +55,34 @@ const FEW_ITEMS: usize = 8;
 pub struct Config {
     /// The limits for clients.
     pub limits: Limits,
-    /// The executors. Each worker has a [`Shard`](super::Shard).
+    /// The number and roles of the executors. Each worker has a [`Shard`](super::Shard).
     pub layout: Layout,
-    /// The keys with which logins get a JWT.
+    /// The JWT keys. If they are set, logins get a JWT instead of a simple token.
     pub jwt: Option<Arc<Jwt>>,
 }
 
-/// One action of the service.
+/// An action that the service asks its driver to execute.
 #[derive(Debug)]
 pub enum Action {
     /// Pass this to the transport of the call.
     Output(CallId, Output),
-    /// Send this to another executor, behind the changes published so far.
+    /// Send this message to the executor with this number, after all messages that were sent to it before.
     Send(usize, Message),
     /// Run the job on another thread, and pass its result to [`Service::job_done`].
     Run(CallId, Job),
     /// Count linearizable reads that the replica has served.
     Served(usize),
-    /// Count writes that were answered as parts of groups.
+    /// Count writes that completed as part of a write group.
     Grouped(usize),
     /// Count a read or a write that the replica did not serve.
     Failed(Mode, Failure),
-    /// Count and log a watch of this client that was refused for lack of memory. Its stream goes on.
+    /// Count and log a watch of this client that was rejected for lack of memory. Its stream stays open.
     RefusedWatch(Arc<Source>),
     /// Log an ended call.
     Log(Occasion, Box<Record>),
 }
 
-/// One server with its clients' calls. See the [module](super).
+/// The state machine that runs the calls of one server's clients, and owns its replica. See the [module](super).
 pub struct Service {
     pub(super) replica: Replica<CallId>,
     shared: Shared,
@@ -94,11 +93,11 @@ pub struct Service {
     dismissals: Dismissals,
     drained_workers: usize,
     calls: Slots<Call>,
-    /// Shared with the budgets, which add the calls that they admit.
+    /// The calls that are ready to run. Budgets share this queue, so that they can add a call when they grant its claim.
     turns: Rc<RefCell<Turns>>,
     timers: BTreeSet<(u64, CallId)>,
     writes: WriteQueue<Queued>,
-    /// The calls whose values wait there, and that hold a part of a budget.
+    /// The calls whose puts wait in `writes` while they hold some of a budget.
     waiting_with_budgets: BTreeSet<CallId>,
     /// The number of writes that wait for admission or for their commit.
     pending_writes: usize,
@@ -109,7 +108,7 @@ pub struct Service {
     actions: VecDeque<Action>,
 }
 
-/// The inputs.
+/// The methods that the driver calls, and the handling of the replica's results.
 impl Service {
     /// Creates a service without calls.
     #[must_use]
@@ -141,6 +140,7 @@ impl Service {
     /// Handles an event of a call.
     pub fn input(&mut self, id: CallId, input: Input, now_ms: u64) {
         if matches!(input, Input::Close | Input::Cancel) {
+            // Batched gets and grouped writes have no call yet, and need one to be closed.
             self.ungroup(id, now_ms);
             self.unbatch_for(id);
             self.release_renewals_for(id, now_ms);
@@ -157,8 +157,7 @@ impl Service {
             }
             (Input::Credit, Some(_)) => self.continue_stream(id, Wait::Credit, now_ms),
             (Input::Drain, Some(_)) => self.dismiss(id, Error::ShuttingDown, now_ms),
-            // A proposed write or a job keeps its budgets: cancelling it saves no work. A call that waits
-            // for a turn keeps its slot, which bounds the queue.
+            // Closing is postponed in these waits. A proposed write or a running job keeps its budgets, because cancelling it would save no work. A call in the run queue keeps its slot, which bounds the length of that queue.
             (Input::Close, Some(call))
                 if matches!(call.wait, Wait::Commit | Wait::Job | Wait::Turn) =>
             {
@@ -194,20 +193,23 @@ impl Service {
         }
     }
 
-    /// Continues writes that were applied.
+    /// Resumes the calls whose writes were applied.
     fn written(&mut self, writes: Vec<(CallId, Applied)>, now_ms: u64) {
         for (id, applied) in writes {
             let Some(applied) = self.keep_for_worker(id, applied, now_ms) else { continue };
             let Some(call) = self.calls.get(id) else {
+                // A write without a call may be the withdrawal of a claim on a lock.
                 self.shared.claims.get_mut().written(id);
                 continue;
             };
+
             if let Some(ticket) = call.ticket.take() {
                 self.writes[ticket.lane].finish(ticket, true, now_ms);
             }
             if let Some(record) = &mut call.trace.draft {
                 record.subject.amend(&call.envelope.request, &applied, self.replica.store());
             }
+
             call.progress.applied = Some(applied);
             call.progress.is_in_doubt = false;
             self.run(id, false, now_ms);
@@ -215,9 +217,10 @@ impl Service {
         self.send_results();
     }
 
-    /// Continues a call whose job has run.
+    /// Resumes a call whose authentication job has finished.
     pub fn job_done(&mut self, id: CallId, result: JobResult, now_ms: u64) {
         let Some(Call { envelope, progress, .. }) = self.calls.get(id) else { return };
+
         let auth = self.replica.store().auth();
         let tokens = self.shared.tokens.get_mut();
         if let Request::Authenticate(login) = &envelope.request {
@@ -225,18 +228,19 @@ impl Service {
         } else if let Credential::Password(login) = &envelope.head.credential {
             handlers::auth::remember(&login.name, &login.password, &result, auth, tokens);
         }
+
         progress.job = Some(Box::new(result));
         progress.permits = None;
         self.run(id, false, now_ms);
     }
 
-    /// Notes the Unix time at `now_ms`. Tokens expire by it.
+    /// Records the Unix time that corresponds to `now_ms`. The expiry of tokens is measured in Unix time.
     pub fn set_wall_clock(&mut self, unix_ms: u64, now_ms: u64) {
         self.shared.tokens.get_mut().epoch_ms = unix_ms.saturating_sub(now_ms);
         self.replica.input(crate::replica::Input::WallClock(unix_ms), now_ms);
     }
 
-    /// Handles calls that the replica did not serve. Those that may succeed soon try again.
+    /// Handles calls that the replica did not serve. Retries them if the failure is transient and they have time left, and otherwise ends them.
     pub(super) fn failed(&mut self, calls: Vec<CallId>, failure: Failure, now_ms: u64) {
         for id in self.with_batches(calls) {
             self.ungroup(id, now_ms);
@@ -244,6 +248,7 @@ impl Service {
                 self.shared.claims.get_mut().failed(id, now_ms);
                 continue;
             };
+
             call.progress.is_in_doubt = failure == Failure::OutcomeUnknown;
             let is_transient = match failure {
                 Failure::Overloaded | Failure::Superseded => true,
@@ -257,7 +262,7 @@ impl Service {
 
             call.progress.permits = None;
             if call.wait == Wait::Commit && failure != Failure::OutcomeUnknown {
-                // The write returns to its lane, and waits there if the replica has no room.
+                // The write had no effect, so run the handler again. The write then waits in its lane if the replica has no capacity.
                 self.resume(id, now_ms);
             } else {
                 self.wait(id, Wait::Sleep, Some((now_ms + 1).next_multiple_of(POLL_MS)), now_ms);
@@ -265,7 +270,7 @@ impl Service {
         }
     }
 
-    /// Returns whether a call is ready for a turn.
+    /// Returns whether [`work`](Service::work) has anything to do.
     #[must_use]
     pub fn has_work(&self) -> bool {
         !self.turns.borrow().is_empty()
@@ -274,14 +279,15 @@ impl Service {
             || self.auth_version != self.replica.store().auth().version()
     }
 
-    /// Gives the next ready call its turn.
+    /// Does one time slice of client work: wakes watchers, relays events to workers, and runs the next ready call.
     pub fn work(&mut self, now_ms: u64) {
         let version = self.replica.store().auth().version();
         if std::mem::replace(&mut self.auth_version, version) != version {
-            // A stream is checked again in its next turn.
+            // Users or roles have changed. Wake the idle streams, so that their permissions are checked again when they run.
             let ids: Vec<_> = self.calls.iter().map(|(id, _)| id).collect();
             ids.into_iter().for_each(|id| self.wake(id, Wait::Idle, now_ms));
         }
+
         if self.must_scan() {
             for id in self.watchers.scan(self.replica.store(), 4 * self.shared.limits.turn_keys) {
                 self.wake(id, Wait::Idle, now_ms);
@@ -290,11 +296,13 @@ impl Service {
         if self.must_relay() {
             self.relay_events(now_ms);
         }
+
         let next = self.turns.borrow_mut().pop();
-        // A call may end between the grant of its budget and its turn.
+        // The call may have ended since a budget put it into the run queue.
         if let Some(id) = next.filter(|id| self.calls.get(*id).is_some()) {
             self.run(id, true, now_ms);
         }
+
         self.keep_watched_history();
     }
 
@@ -314,8 +322,9 @@ impl Service {
 
     /// Runs the timers that are due, also those of the replica.
     pub fn tick(&mut self, now_ms: u64) {
-        // After a pause of the process, deferred renewals must precede the tick of the leases.
+        // Release deferred renewals before the replica ticks. After a pause of the process, that tick could otherwise expire their leases.
         self.release_due_renewals(now_ms);
+
         if now_ms >= self.replica.next_deadline_ms() {
             self.replica.tick(now_ms);
             self.keep_watched_history();
@@ -323,10 +332,12 @@ impl Service {
             self.send_streams_away(now_ms);
             self.shared.hand_over(&mut self.replica, now_ms);
         }
+
         self.shared.claims.get_mut().tick(&mut self.replica, now_ms);
         self.tick_records(now_ms);
         self.tick_owners(now_ms);
         self.end_dismissed(now_ms);
+
         while let Some((at_ms, id)) = self.timers.first().copied()
             && at_ms <= now_ms
         {
@@ -334,22 +345,20 @@ impl Service {
         }
     }
 
-    /// Begins a shutdown: reports the server as not ready, and hands leadership over. Calls are
-    /// served until [`Stop`](crate::replica::Input::Stop), so that those on their way do not fail.
+    /// Begins a shutdown: reports the server as not ready, and transfers leadership. Calls are still served until [`Stop`](crate::replica::Input::Stop), so that requests in transit do not fail.
     pub fn drain(&mut self, now_ms: u64) {
         self.shared.draining_since_ms.get_or_insert(now_ms);
         self.shared.hand_over(&mut self.replica, now_ms);
     }
 
-    /// Returns whether [`Stop`](crate::replica::Input::Stop) should wait, so that the calls that a shutdown has ended leave
-    /// the queues of their locks.
+    /// Returns whether the driver should delay [`Stop`](crate::replica::Input::Stop). `Lock` and `Campaign` calls that the shutdown has ended must first remove their keys, which would otherwise block other clients.
     #[must_use]
     pub fn is_withdrawing(&self, now_ms: u64) -> bool {
         self.has_withdrawals()
             && self.shared.handover_ends_ms(&self.replica).is_some_and(|ends_ms| now_ms < ends_ms)
     }
 
-    /// Returns whether an ended call has yet to leave the queue of its lock.
+    /// Returns whether the key of an ended `Lock` or `Campaign` call still has to be removed from its queue.
     #[must_use]
     pub fn has_withdrawals(&self) -> bool {
         self.shared.claims.borrow().has_withdrawals()
@@ -378,7 +387,7 @@ impl Service {
         self.pending_writes
     }
 
-    /// Returns whether no budget, watcher or timer is in use, as must be the case without open calls.
+    /// Returns whether no budget, watcher or timer is in use. This must hold whenever no call is open.
     #[must_use]
     pub fn is_at_rest(&self) -> bool {
         let is_unused = |budget: &Budget| budget.used() == 0 && !budget.is_contended();
@@ -412,9 +421,11 @@ impl Service {
         if *is_closed {
             return self.end_within(id, Ok(None), self.shared.limits.turn_keys, now_ms);
         }
+
         let Service { replica, watchers, shared, .. } = self;
         let cx = &mut Context { replica, watchers, shared, id, progress, has_turn, now_ms };
         let Envelope { head, request, .. } = &**envelope;
+
         let had_stream = stream.is_some();
         let admitted = guard::admit(request, head, had_stream, cx);
         let next = admitted.and_then(|()| match stream {
@@ -422,19 +433,22 @@ impl Service {
             None => request.handle(cx).and_then(|reply| match reply {
                 Reply::Done(response) => Ok(Next::Last(response)),
                 Reply::Stream(begun) => {
+                    // The handler has returned a stream, which replaces it from the next run on.
                     *stream = Some(begun);
                     Err(Halt::Turn)
                 }
             }),
         });
+
         let has_begun_stream = stream.is_some() && !had_stream;
-        if stream.as_ref().is_some_and(|it| it.is_receptive())
-            && !std::mem::replace(is_receiving, true)
-        {
+        if stream.as_ref().is_some_and(|stream| stream.is_receptive()) && !*is_receiving {
+            *is_receiving = true;
             self.output(id, Output::Receive);
         }
+
         self.record_refused_watches(id);
         self.record_compacted_watches(id, now_ms);
+
         match next {
             Ok(Next::More(response)) => {
                 self.recorder.sent(self.calls.open(id), response.len_bytes());
@@ -448,6 +462,7 @@ impl Service {
         }
     }
 
+    /// Ends a call or begins its wait, according to what its handler returned.
     fn halt(&mut self, id: CallId, halt: Halt, now_ms: u64) {
         match halt {
             Halt::Fail(error) => self.end(id, Err(error), now_ms),
@@ -463,7 +478,7 @@ impl Service {
             Halt::Budget(resource, amount) => {
                 let progress = &mut self.calls.open(id).progress;
                 let Progress { client, give_up_ms, .. } = *progress;
-                // An earlier run may have taken a budget that comes later in the order.
+                // An earlier run may hold response memory, which comes last in the order of budgets. Release it, because waiting for an earlier budget while holding it could deadlock.
                 progress.permit(Resource::ResponseBytes, &self.shared).charge(0);
                 let turns = Rc::clone(&self.turns);
                 let granted = move || turns.borrow_mut().push(client, id);
@@ -480,24 +495,27 @@ impl Service {
         }
     }
 
-    /// Sends the last response of a call. A large one is charged until the client has taken it.
+    /// Sends the last response of a call. A large response is charged to the response budget until the client has taken it.
     fn respond(&mut self, id: CallId, response: Response, now_ms: u64) {
         let bytes = response.len_bytes();
         let limits = &self.shared.limits;
         let Call { progress, wait, envelope, .. } = self.calls.open(id);
-        // A lock is released if the transport cannot send its grant.
+
+        // A small response ends the call at once. A call that waited for a lock stays open, so that the lock can be released if the transport cannot deliver the grant.
         if bytes <= limits.small_response_bytes
             && envelope.request.method().row().shape != Shape::Wait
         {
             return self.end(id, Ok(Some(response)), now_ms);
         }
+
         progress.permit(Resource::TxnKeys, &self.shared).charge(0);
-        // A write's response exceeds its reservation if the data changed before it was applied.
+        // Charge the actual size. A write's response exceeds its reservation if the data grew before the write was applied.
         progress.permit(Resource::ResponseBytes, &self.shared).charge(bytes);
         let held = self.shared.budget(Resource::ResponseBytes).held_by(progress.client);
         if *wait == Wait::Commit && held > 2 * limits.response_bytes {
             return self.end(id, Err(Error::Unsent), now_ms);
         }
+
         let call = self.calls.open(id);
         call.trace.has_responded = true;
         self.recorder.sent(call, bytes);
@@ -509,7 +527,7 @@ impl Service {
         self.end_within(id, result, FEW_ITEMS, now_ms);
     }
 
-    /// Ends a call, or frees `max_items` of its stream's state and leaves the rest to its next turn.
+    /// Ends a call. If its stream has more than `max_items` keys or watchers to free, frees that many and continues in the next time slice.
     fn end_within(
         &mut self,
         id: CallId,
@@ -518,9 +536,11 @@ impl Service {
         now_ms: u64,
     ) {
         self.wait(id, Wait::Close, None, now_ms);
+
         if let Call { stream: Some(stream), progress, is_closed, result: first, .. } =
             self.calls.open(id)
         {
+            // If an earlier attempt to end the call ran out of time, its result takes precedence.
             result = first.take().map_or(result, |first| *first);
             let Service { replica, watchers, shared, .. } = self;
             let cx =
@@ -530,10 +550,12 @@ impl Service {
                 *first = Some(Box::new(result));
                 return self.wait(id, Wait::Turn, None, now_ms);
             }
+
             stream.close(cx);
             result = result.map_err(|cause| cx.progress.failure(cause));
             self.dismissals.remove(id);
         }
+
         self.record_end(id, &result, now_ms);
 
         if let Err(error) = &mut result {
@@ -553,6 +575,7 @@ impl Service {
         self.watchers.must_scan(self.replica.store()) && self.replica.has_caught_up()
     }
 
+    /// Sets the history that the store must keep for watchers that have not read it yet. Less is kept while memory is low.
     fn keep_watched_history(&mut self) {
         let share = if self.replica.is_memory_scarce() { 4 } else { 1 };
         let max_bytes = self.shared.limits.watched_history_bytes / share;

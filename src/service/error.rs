@@ -1,8 +1,6 @@
-//! Every failure of a call, and the table that says how clients see it.
+//! Defines every error of a call, and the table that maps errors to what clients receive.
 //!
-//! A client gets the remedy for people (`message`), the cause for programs (`code`, `reason`), the
-//! time to wait before a retry, and whether the call took effect (`outcome`). It may retry blindly
-//! only if the outcome is [`Outcome::NotDone`].
+//! A client receives a remedy for people (`message`), the cause for programs (`code`, `reason`), the time to wait before a retry, and whether the call took effect (`outcome`). A retry is safe without further checks only if the outcome is [`Outcome::NotDone`].
 
 mod quota;
 
@@ -17,9 +15,9 @@ pub use quota::QuotaRefusal;
 
 /// The retry delay when an election or a full queue is the cause, in milliseconds.
 const SOON: Option<u64> = Some(100);
-/// The retry delay when a server must first come back.
+/// The retry delay when a server must first recover or restart, in milliseconds.
 const LATER: Option<u64> = Some(1_000);
-/// The most bytes of a key or a name that a message quotes. Messages travel in headers.
+/// The maximum number of bytes of a key or a name that an error message quotes. Messages must be short, because they are sent in HTTP headers.
 const MAX_QUOTED_BYTES: usize = 128;
 
 /// The reason why a call failed. The name of the variant is the `reason` that clients get, and its doc comment is
@@ -39,8 +37,7 @@ pub enum Error {
     /// The store has refused the request.
     #[error(transparent)]
     Store(StoreError),
-    // A case of `AuthError::PermissionDenied` with the user and what it lacks. That may quote a key, so only the
-    // caller gets it.
+    // This is `AuthError::PermissionDenied` with a text that names the user and the missing permission. The text may quote a key, so only the caller receives it.
     /// No role of the user permits the call, or the certificate names no user. The metadata `detail` names the user
     /// and the key, and so does the message outside etcd's API.
     #[error("{}", AuthError::PermissionDenied)]
@@ -99,7 +96,7 @@ pub enum Error {
     /// This member cannot serve, while others may. Use another member.
     #[error("this member cannot serve, because {0}; nothing was done. Ask another member")]
     NotServing(Unready),
-    // A case of `NotServing` that keeps its text in etcd's API.
+    // This is `NotServing` for a lost majority. Unlike that variant, it keeps its own text in etcd's API.
     /// This member reaches no majority of the voters. Use another member, or see `mokv status`.
     #[error(
         "this member knows no leader, and reaches no majority of the voters; nothing was done. Ask \
@@ -277,7 +274,7 @@ pub enum Error {
     UnknownHealthService(String),
 }
 
-/// The cause of an [`Error::Overloaded`]. Clients and the metrics get its name.
+/// The cause of an [`Error::Overloaded`]. The name of the variant appears in the error's metadata and in the metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error, IntoStaticStr, VariantArray)]
 #[strum(serialize_all = "snake_case")]
 #[allow(missing_docs, reason = "the messages describe the variants")]
@@ -352,7 +349,7 @@ pub enum Api {
     Etcd,
 }
 
-/// An error as a client gets it.
+/// An error in the form in which a client receives it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
     /// The class of failure.
@@ -365,7 +362,7 @@ pub struct Status {
     pub outcome: Outcome,
     /// The time to wait before a retry, or `None` if a retry does not help.
     pub retry_after_ms: Option<u64>,
-    /// A further fact, for the `metadata` of `google.rpc.ErrorInfo`.
+    /// An extra key and value for the `metadata` of `google.rpc.ErrorInfo`.
     pub metadata: Option<(&'static str, String)>,
 }
 
@@ -376,7 +373,7 @@ impl Error {
         use Code::*;
         use Outcome::{NotDone, Unknown};
         const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
-        // etcd's Go client repeats even a write on another endpoint after this text.
+        // On this exact text, etcd's Go client retries on another endpoint, even for a write.
         const ELSEWHERE: &str = "there is no connection available";
         const LEADER_FAILED: &str =
             "etcdserver: request timed out, possibly due to previous leader failure";
@@ -410,10 +407,10 @@ impl Error {
             Error::TooManyLeases           => (ResourceExhausted,  NotDone, None,  None),
             Error::TooManyEmptyLeases      => (ResourceExhausted,  NotDone, None,  None),
             Error::TooManyLeasedKeys       => (ResourceExhausted,  NotDone, None,  None),
-            Error::SessionExpired          => (Code::Unknown,      NotDone, None,  None),
-            Error::NotElected              => (Code::Unknown,      NotDone, None,  None),
-            Error::NoElectedLeader         => (Code::Unknown,      NotDone, None,  None),
-            Error::MissingLeaderKey        => (Code::Unknown,      NotDone, None,  None),
+            Error::SessionExpired          => (Code::Unknown,  NotDone, None,  None),
+            Error::NotElected              => (Code::Unknown,  NotDone, None,  None),
+            Error::NoElectedLeader         => (Code::Unknown,  NotDone, None,  None),
+            Error::MissingLeaderKey        => (Code::Unknown,  NotDone, None,  None),
             Error::NoSuchMember(_)         => (NotFound,           NotDone, None,  Some("etcdserver: member not found")),
             Error::Refused(_)              => (FailedPrecondition, NotDone, None,  None),
             Error::BadTransferee           => (FailedPrecondition, NotDone, None,  None),
@@ -451,7 +448,7 @@ impl Error {
         self.row().0
     }
 
-    /// Returns the cause, for programs. It has no text of the client.
+    /// Returns the cause as a fixed identifier for programs. It never contains text from the client.
     #[must_use]
     pub fn reason(&self) -> &'static str {
         match self {
@@ -462,7 +459,7 @@ impl Error {
         }
     }
 
-    /// Returns the error as a client of `api` gets it.
+    /// Returns the error in the form that a client of `api` receives.
     #[must_use]
     pub fn status(&self, api: Api) -> Status {
         let (code, outcome, retry_after_ms, etcd_text) = self.row();
@@ -471,6 +468,7 @@ impl Error {
             Error::Denied(detail) if api == Api::Native => format!("{self}: {detail}"),
             _ => etcd_text.map_or_else(|| self.to_string(), str::to_owned),
         };
+
         let metadata = match self {
             Error::InvalidKey(_) => Some(("max_key_bytes", MAX_KEY_BYTES.to_string())),
             Error::ValueTooLarge(_) => Some(("max_value_bytes", MAX_VALUE_BYTES.to_string())),
@@ -597,7 +595,7 @@ fn change_code(refusal: ChangeRefusal) -> Code {
     }
 }
 
-/// Returns the start of a key or a name in quotes. No byte of it can end the quotes, or control a terminal.
+/// Returns the start of a key or a name in quotes. Its bytes are escaped, so that they can neither close the quotes nor control a terminal.
 pub(super) fn quoted(text: &[u8]) -> String {
     let (start, rest) = text.split_at(text.len().min(MAX_QUOTED_BYTES));
     let ellipsis = if rest.is_empty() { "" } else { "..." };

@@ -1,22 +1,14 @@
-//! Decides whether a caller may make a call, while access control is on.
+//! Authenticates the caller and checks its permissions, while access control is on.
 //!
-//! The check runs before the handler, and again before any later run if users or roles have changed
-//! meanwhile. So a linearizable read is checked as of its read index, and a stream ends with its
-//! permission. Each member checks a write again when it applies it (`store/auth`).
+//! The check runs before the handler, and again before any later run if users or roles have changed meanwhile. So a linearizable read is checked as of its read index, and a stream ends when its permission is revoked. Each member checks a write again when it applies it (`store/auth`).
 //!
-//! Every method has a right in its row (`methods.rs`), and `identify` alone judges credentials.
+//! The table in `methods.rs` gives the permission that each method requires. Only `identify` evaluates credentials.
 //!
-//! A JWT that is older than the last change of users or roles fails calls that name keys. Other
-//! calls fail only if it is older than its user's password, so an administrator can make a series
-//! of changes with one token. After an import or a restore, every change counts as a change of the
-//! password, until a client has logged in with one.
+//! A JWT that is older than the last change of users or roles is rejected for calls that name keys. Other calls reject it only if it is older than its user's password, so an administrator can make a series of changes with one token. After an import or a restore, every change counts as a password change, until a client has logged in with a password.
 //!
-//! etcd's Go client hides the reason for a cancelled watch. So a revoked permission ends that
-//! client's whole stream with `UNAVAILABLE` (`handlers/watch.rs`). The client resumes all its
-//! watches, and reports the one that is refused. If a compaction could keep the others from
-//! resuming, the member cancels only the revoked watch, and the program sees no reason.
+//! etcd's Go client hides the reason for a cancelled watch. So a revoked permission ends that client's whole stream with `UNAVAILABLE` (`handlers/watch.rs`). The client then recreates all its watches, and reports the one that is rejected. If a compaction could prevent the other watches from resuming, the member cancels only the revoked watch, and the program sees no reason.
 //!
-//! With `await-auth`, the same check keeps a new store closed while access control is still off.
+//! With `await-auth`, the same check blocks access to a new store while access control is still off.
 
 use super::auth::token::Credential;
 use super::call::Head;
@@ -31,8 +23,7 @@ use crate::proto::v3lockpb::LockRequest;
 use crate::store::{Applied, AuthError, Rights, StoreError, Use, is_read_only};
 use crate::types::{Revision, UserId};
 
-/// Waits until the caller is known to have the right for a request. `has_begun` is true once the
-/// call has a stream.
+/// Checks that the caller may make `request`, and waits if this member must first catch up or verify a password. `has_begun` is true once the call has a stream.
 pub(super) fn admit(
     request: &Request,
     Head { credential, request_bytes, .. }: &Head,
@@ -44,36 +35,42 @@ pub(super) fn admit(
     if cx.progress.caller.checked == Some(auth.version()) || row.right == Right::Public {
         return Ok(());
     }
+
     match cx.progress.applied {
-        // The write had no effect. This member may have logged it with an outdated user.
+        // Apply rejected the write, so it had no effect. This member may have proposed it with an outdated user id, so check the caller again and retry.
         Some(Applied { result: Err(StoreError::Auth(error)), .. }) if error.is_refusal() => {
             cx.progress.applied = None;
         }
         Some(_) => return Ok(()),
         None => {}
     }
+
     let may_catch_up = !has_begun && !cx.progress.has_read_index;
     if may_catch_up && credential.is_newer_than(auth) {
         return Err(Halt::ReadIndex);
     }
+
     if awaits_auth(cx) && reaches_keys(request) && !matches!(credential, Credential::Server) {
-        // This member may lag behind the one that has turned access control on, or that has keys.
+        // Catch up before rejecting: another member may already have enabled access control, or written keys.
         if !has_begun {
             cx.read(is_stale(request))?;
         }
         return Err(Error::AwaitingAuth.into());
     }
+
     let is_unsure = !cx.replica.has_caught_up();
     if is_unsure {
         admit_unsure(request, has_begun, cx)?;
     }
+
     if let Credential::Password(login) = credential
         && !(has_begun && cx.progress.caller.was_valid)
     {
-        // A member without a leader still tells its status, as it does for a token.
+        // A member without a leader must still report its status, as it does for a caller with a token. So it checks the password against its local state.
         let is_local = is_stale(request) || row.right != Right::Keys && !cx.has_leader();
         handlers::auth::log_in(login, *request_bytes as usize, is_local, cx)?;
     }
+
     let auth = cx.replica.store().auth();
     let user = identify(request, credential, has_begun, cx);
     if auth.is_enabled()
@@ -83,56 +80,54 @@ pub(super) fn admit(
             cx.outlast_election()?;
         }
         if may_catch_up && (cx.has_leader() || !cx.replica.has_caught_up()) {
-            // Another member may have confirmed the grant already.
+            // Catch up before rejecting: another member may already have confirmed a grant of this permission to the client.
             return Err(Halt::ReadIndex);
         }
-        // As in etcd, the stream of watches stays open, and refuses each watch.
+        // As in etcd, a watch stream stays open, and rejects each watch individually.
         if !matches!(request, Request::Watch(_)) {
             cx.progress.caller.user = user;
             return Err(refusal.into());
         }
     }
+
     let was_valid = cx.progress.caller.was_valid || auth.is_enabled() && user.is_ok();
     cx.progress.caller = Caller { user, was_valid, checked: (!is_unsure).then(|| auth.version()) };
     Ok(())
 }
 
-/// Returns whether `await-auth` keeps the store closed.
+/// Returns whether the `await-auth` setting currently blocks access to keys.
 ///
-/// The first key raises the revision for good. So the setting stops no cluster that already serves without access
-/// control, even while all its keys are deleted.
+/// The first put raises the revision above 1 permanently. So the setting never blocks a cluster that is already in use without access control, even if all its keys are deleted.
 fn awaits_auth(cx: &Context<'_>) -> bool {
     let store = cx.replica.store();
     cx.shared.limits.await_auth && store.revision() <= Revision(1) && !store.auth().is_enabled()
 }
 
-/// Returns whether a request reads, writes or follows keys. A backup counts: after the loss of all volumes, those of
-/// the empty store would displace the good ones.
+/// Returns whether a request reads, writes or watches keys. A backup counts too: after the loss of all volumes, backups of the empty store would replace the good ones.
 fn reaches_keys(request: &Request) -> bool {
     matches!(request, Request::Watch(_) | Request::Snapshot(_))
         || request.method().row().right == Right::Keys
 }
 
-/// Passes the few requests that a member may handle before it has caught up, and thus knows whether
-/// access control is on. All others wait or fail, whatever their handlers would do.
+/// Allows the few requests that a member may handle before it has caught up, when it cannot know whether access control is on. All other requests wait or fail, whatever their handlers would do.
 fn admit_unsure(request: &Request, has_begun: bool, cx: &mut Context<'_>) -> Handled<()> {
     use Method::*;
     match request.method() {
-        // These tell only the members, their alarms and their status.
+        // These reveal only the members, their alarms and their status.
         MemberList | Alarm | EtcdStatus | MemberProgress | Overview => Ok(()),
-        // Apply checks these and decides their answers. A member with a full disk may never catch up.
+        // Apply checks the permissions of these writes. They must not wait, because a member with a full disk may never catch up.
         Set | Put | Delete | DeleteRange | LeaseRevoke => Ok(()),
-        // These fail and name the cause.
+        // Without a cluster or a leader these fail anyway, and their handlers give the more useful error.
         Leave | MemberRemove if cx.replica.header().cluster_id == 0 => Ok(()),
         Remove | TransferLeadership | MoveLeader if !cx.has_leader() => Ok(()),
-        // A server that is still joining may leave, although it sends reads away.
+        // A server that is still joining rejects reads but may be removed, so do not request a read index.
         Leave | MemberRemove => cx.whole_store(),
         _ if has_begun => cx.whole_store(),
         _ => cx.read(is_stale(request)),
     }
 }
 
-/// Returns whether a request asks for the data of this member, and must not wait for a leader.
+/// Returns whether a request asks for this member's local data, and so must not wait for a leader.
 pub(super) fn is_stale(request: &Request) -> bool {
     match request {
         Request::Get(get) => get.stale,
@@ -145,10 +140,9 @@ pub(super) fn is_stale(request: &Request) -> bool {
     }
 }
 
-/// Returns the user that a credential proves. No other function judges one.
+/// Returns the user that a credential authenticates. This is the only function that evaluates credentials.
 ///
-/// The id of a user changes with its password, so the id of a simple token or of an open stream may
-/// name no user any more. [`Auth::rights`](crate::store::Auth::rights) refuses that, also at apply.
+/// A user's id changes with the password, so the id in a simple token or of an open stream may no longer belong to any user. [`Auth::rights`](crate::store::Auth::rights) rejects such an id, both here and at apply.
 fn identify(
     request: &Request,
     credential: &Credential,
@@ -164,7 +158,7 @@ fn identify(
         Credential::Token(token) => {
             cx.shared.tokens.borrow_mut().verify(token, auth, caller.was_valid, cx.now_ms)
         }
-        // A stream outlives its token, but not the password of its user.
+        // An open stream stays valid after its token expires. It keeps its user id, which becomes invalid if the password changes.
         Credential::Jwt(_) | Credential::Password(_) if caller.was_valid && has_begun => {
             caller.user
         }
@@ -188,8 +182,7 @@ fn identify(
     }
 }
 
-/// Returns whether a request reads, lists or changes keys. As in etcd, a JWT must then be as new as all
-/// users and roles. For the others, such as a series of `UserAdd`, it must be as new as its password.
+/// Returns whether a request reads, lists or changes keys. As in etcd, a JWT must then be at least as new as the last change of any user or role. For other requests, such as a series of `UserAdd`, it need only be as new as its user's password.
 fn names_keys(request: &Request) -> bool {
     match request {
         Request::Watch(_) | Request::LeaseRevoke(_) | Request::LeaseLeases(_) => true,
@@ -198,7 +191,7 @@ fn names_keys(request: &Request) -> bool {
     }
 }
 
-/// Returns whether a caller who was admitted with these rights may also make further requests for keys.
+/// Returns whether `rights` permit all of `requests`, each of which must be a request for keys.
 pub(super) fn permits_all<'a>(
     mut requests: impl Iterator<Item = &'a Request>,
     rights: Rights<'_>,
@@ -207,7 +200,7 @@ pub(super) fn permits_all<'a>(
         || requests.all(|request| check(request, Right::Keys, rights).is_ok())
 }
 
-/// Checks what a request shows. The keys of a lease are checked when they are used.
+/// Checks the permissions for the keys, user or role that appear in `request`. The keys attached to a lease are checked later, when they are used.
 pub(super) fn check(request: &Request, right: Right, rights: Rights<'_>) -> Result<(), AuthError> {
     let check_both =
         |key: &[u8]| rights.check(Use::Read, key, &[]).and(rights.check(Use::Write, key, &[]));
@@ -247,7 +240,7 @@ pub(super) fn check(request: &Request, right: Right, rights: Rights<'_>) -> Resu
         Request::UserGet(get) => rights.check_name(&get.name),
         Request::RoleGet(get) => rights.check_role(&get.role),
         Request::Alarm(alarm) if alarm.action() != AlarmAction::Get => rights.check_root(),
-        // A method of keys that is missing above is left to root.
+        // Fail closed: a method for keys that has no arm above requires root, like the methods for root itself.
         _ if right >= Right::Keys => rights.check_root(),
         _ => Ok(()),
     }

@@ -1,4 +1,4 @@
-//! Maps a request for `/kv/KEY` to one call, and its response back.
+//! Translates a plain HTTP request for `/kv/KEY` into one call of the service, and that call's response into an HTTP result.
 //!
 //! The entity tag of a key is its `mod_revision`. Preconditions follow RFC 9110, section 13:
 //!
@@ -10,7 +10,7 @@
 //!   PUT ?ttl, POST ?renew        PutTtl, RenewKey
 //! ```
 //!
-//! Metrics and logs use these names. `handlers/key_ttl.rs` has the rules for the lease of a put with `ttl`.
+//! Metrics and logs use the method names in the right column. `handlers/key_ttl.rs` has the rules for the lease of a put with `ttl`.
 
 use std::collections::BTreeSet;
 
@@ -28,14 +28,14 @@ use crate::proto::etcdserverpb::request_op::Request::{RequestDeleteRange, Reques
 use crate::proto::etcdserverpb::{self as pb, request_op};
 use crate::types::MAX_KEY_BYTES;
 
-/// The most revisions in one header. Each becomes a compare, and a transaction has 128 by default.
+/// The maximum number of revisions in one precondition header. Each becomes a compare, and a transaction allows 128 by default.
 const MAX_TAGS: usize = 100;
 /// The `mod_revision` of a missing key in a compare.
 const MISSING: i64 = 0;
-/// The most bytes of a compare or an operation beside its key and value.
+/// An upper bound for the encoded size of a compare or an operation, not counting its key and value.
 const FIELD_BYTES: usize = 32;
 
-/// A request for one key or prefix, without its body.
+/// A parsed HTTP request for one key or prefix, without its body.
 #[derive(Debug, PartialEq, Eq)]
 pub struct KeyCall {
     /// The operation on the key.
@@ -43,24 +43,24 @@ pub struct KeyCall {
     key: Bytes,
     query: KeyQuery,
     if_match: Revisions,
-    /// The revisions that pass both headers.
+    /// The revisions that satisfy both `If-Match` and `If-None-Match`.
     allowed: Revisions,
 }
 
-/// The result of a [`KeyCall`]. Each number is the key's `mod_revision`.
+/// The result of a [`KeyCall`]. The `i64` in a variant is the key's `mod_revision`.
 #[derive(Debug)]
 pub enum KeyResult {
     /// A read has found this value.
     Value(i64, Bytes),
-    /// A read has found no key. That takes precedence over its preconditions (section 13.2.1).
+    /// A read has found no key. This takes precedence over its preconditions (RFC 9110, section 13.2.1).
     NotFound,
     /// A read of a prefix has found this page.
     List(KeyList),
-    /// A read has failed `If-None-Match`.
+    /// The key's revision matches `If-None-Match`, so the client already has the value.
     NotModified(i64),
     /// A put with `If-None-Match: *` was applied.
     Created(i64),
-    /// Another put was applied. Telling whether the key existed would need the permission to read.
+    /// Any other put was applied. The result does not say whether the key existed, because that would require the permission to read.
     Written(i64),
     /// The key was deleted, or had no value.
     Deleted,
@@ -79,7 +79,7 @@ pub struct KeyList {
     pub items: KeyItems,
     /// The client wants no values.
     pub keys_only: bool,
-    /// The `after` of the next page, if there is one.
+    /// The value for the query parameter `after` that requests the next page, if there is one.
     pub next: Option<String>,
 }
 
@@ -91,7 +91,7 @@ enum Revisions {
 }
 
 impl KeyCall {
-    /// Parses the path after `/kv/`, the query, and the values of the two headers.
+    /// Parses the path after `/kv/`, the query, and the values of `If-Match` and `If-None-Match`.
     ///
     /// # Errors
     /// When the key, the query or a header is invalid.
@@ -105,11 +105,13 @@ impl KeyCall {
         let key = percent_decode(path).map(Bytes::from).ok_or_else(|| {
             Error::MalformedHeader("the key has a % without two hex digits; write it as %25".into())
         })?;
+
         let query = match query {
             None if verb != KeyVerb::Post => KeyQuery::None,
             text => KeyQuery::parse(verb, &key, text.unwrap_or_default())
                 .map_err(Error::MalformedHeader)?,
         };
+
         let is_list = query.listing().is_some();
         if key.len() > MAX_KEY_BYTES || key.is_empty() && !is_list {
             return Err(Error::InvalidKey(key.len()));
@@ -119,6 +121,7 @@ impl KeyCall {
             let fault = "prefix and renew take no If-Match or If-None-Match; leave them out";
             return Err(Error::MalformedHeader(fault.into()));
         }
+
         let if_match =
             if_match.map_or(Ok(Revisions::ALL), |it| Revisions::parse("If-Match", it, false))?;
         let refused = Revisions::parse("If-None-Match", if_none_match.unwrap_or_default(), true)?;
@@ -140,7 +143,7 @@ impl KeyCall {
         }
     }
 
-    /// Returns the most bytes of the [request](KeyCall::request) beside the value.
+    /// Returns an upper bound for the size of the encoded [request](KeyCall::request), not counting the value.
     #[must_use]
     pub fn overhead_bytes(&self) -> usize {
         let query_bytes = match &self.query {
@@ -176,8 +179,9 @@ impl KeyCall {
         })
     }
 
-    /// Returns a transaction that writes only at the allowed revisions. Compares have no "or", so
-    /// "one of these" is the failure branch of "none of these".
+    /// Returns a transaction that executes `write` only if the key has one of the allowed revisions.
+    ///
+    /// etcd's compares cannot express "or". So "one of these revisions" is written as the failure branch of "none of these revisions".
     fn guard(&self, write: request_op::Request) -> pb::TxnRequest {
         let differs = |revision: &i64| pb::Compare {
             result: CompareResult::NotEqual.into(),
@@ -195,8 +199,7 @@ impl KeyCall {
         pb::TxnRequest { compare, success, failure }
     }
 
-    /// Interprets the response to the [request](KeyCall::request). A read also has the revision of the
-    /// state that it shows.
+    /// Interprets the response to the [request](KeyCall::request). For a read, also returns the store's revision at which it was served.
     #[must_use]
     pub fn result(&self, response: &Response) -> (KeyResult, Option<i64>) {
         match response {
@@ -262,7 +265,7 @@ impl Revisions {
         if rest == b"*" {
             return Ok(Revisions::Except([MISSING].into()));
         }
-        // A list may have empty elements.
+        // HTTP allows empty elements in a list, so skip any run of commas and spaces.
         while let Some(start) = rest.iter().position(|byte| !b", \t".contains(byte)) {
             let weak = rest[start..].strip_prefix(b"W/");
             let (tag, after) = split_tag(weak.unwrap_or(&rest[start..])).ok_or_else(|| {
@@ -305,12 +308,12 @@ fn split_tag(list: &[u8]) -> Option<(&[u8], &[u8])> {
     matches!(rest, [] | [b',', ..]).then_some((tag, rest))
 }
 
-/// Returns the revision with this tag. Tags are compared as text, so `07` and `+7` match nothing.
+/// Returns the revision that an entity tag stands for. HTTP compares tags as text, so `07` and `+7` match no revision.
 fn revision_of(tag: &[u8]) -> Option<i64> {
     str::from_utf8(tag).ok()?.parse().ok().filter(|_| matches!(tag, [b'1'..=b'9', ..]))
 }
 
-/// Returns the message of a response. It copies a value once, as gRPC does.
+/// Converts a response into its protobuf message, by encoding and decoding it. This copies a value once, as gRPC does.
 fn decode<M: Message + Default>(response: &Response) -> M {
     let mut encoded = BytesMut::with_capacity(response.len_bytes());
     response.put(&mut encoded, |_, _| {});

@@ -1,9 +1,8 @@
 //! Parses the query of a request for `/kv/KEY`.
 //!
-//! It is strict, because an ignored parameter would change another key than the client means, or
-//! keep one for ever. Both transports turn a fragment into a query that is empty or has a `?`.
+//! Parsing is strict, because ignoring a parameter could change a different key than the client intends, or keep a key forever that should expire. Both HTTP transports pass a URL fragment on as a query that is empty or contains a `?`, so fragments are rejected here too.
 //!
-//! The `next` of a page is all that a member needs to continue a list. In URL-safe base64:
+//! A page's `next` token contains everything that any member needs to continue the list. It is URL-safe base64 of:
 //!
 //! ```text
 //!   | CRC-32 of the prefix and the rest | revision | next key, without the prefix |
@@ -18,7 +17,7 @@ use super::admission::limits::Limits;
 use super::handlers::key_list::KeysRequest;
 use crate::duration;
 
-/// Half of nginx's idle timeout. Behind a proxy that allows only 30 s, a client must ask for less.
+/// The default timeout of a long poll: half of nginx's idle timeout. Behind a proxy that allows only 30 s, a client must request less.
 const DEFAULT_WAIT_MS: u64 = 30_000;
 const MAX_WAIT_MS: u64 = 3_600_000;
 const ESCAPES: &str = "write a ? of the key as %3F, and a # as %23";
@@ -34,7 +33,7 @@ pub enum KeyVerb {
     Delete,
 }
 
-/// The meaning of a query.
+/// The operation that the query of a `/kv/` request selects.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum KeyQuery {
     None,
@@ -42,16 +41,16 @@ pub(super) enum KeyQuery {
     Stale,
     List(KeysRequest),
     Wait(KeysRequest),
-    /// In seconds.
+    /// Puts the key with this time to live, in seconds.
     Ttl(i64),
     Renew,
 }
 
-/// The names of a query with their decoded values. No name is repeated.
+/// The parameters of a query, with their decoded values. No name is repeated.
 struct Parameters<'a>(Vec<(&'a str, String)>);
 
 impl KeyQuery {
-    /// Parses the text after the `?`, or returns its fault.
+    /// Parses the text after the `?`. The error is a message for the client.
     pub(super) fn parse(verb: KeyVerb, key: &Bytes, text: &str) -> Result<KeyQuery, String> {
         match verb {
             KeyVerb::Get | KeyVerb::Head => {
@@ -163,14 +162,14 @@ impl<'a> Parameters<'a> {
         parse(text).map(Some).ok_or_else(|| format!("{name} is {text:?}; {advice}"))
     }
 
-    /// Returns whether a flag is given. Many libraries cannot send a name without a value.
+    /// Returns whether a flag is set. It may have a value such as `true`, because many libraries cannot send a name without a value.
     fn flag(&self, name: &str) -> Result<bool, String> {
         let is_set = |text: &str| matches!(text, "" | "1" | "true" | "True").then_some(());
         Ok(self.get(name, "give it without a value, or leave it out", is_set)?.is_some())
     }
 }
 
-/// Parses seconds, or a duration with units, as the commands do.
+/// Parses a number of seconds or a duration with units, like the command line does, and returns milliseconds.
 fn milliseconds(text: &str) -> Option<u64> {
     duration::parse_or_seconds(text)?.as_millis().try_into().ok()
 }
@@ -180,7 +179,7 @@ fn ttl_s(text: &str) -> Option<i64> {
     i64::try_from(ms / 1000).ok().filter(|ttl_s| (1..=Limits::MAX_TTL_S).contains(ttl_s))
 }
 
-/// Returns the text with which a list of `prefix` continues at `key`.
+/// Returns the `next` token with which a list of `prefix` continues at `key`.
 pub(super) fn encode_next(prefix: &[u8], revision: u64, key: &[u8]) -> String {
     let position = [&revision.to_be_bytes()[..], &key[prefix.len()..]].concat();
     BASE64.encode([&checksum(prefix, &position)[..], &position].concat())
@@ -198,7 +197,7 @@ fn checksum(prefix: &[u8], position: &[u8]) -> [u8; 4] {
     crc32fast::hash(&[prefix, position].concat()).to_be_bytes()
 }
 
-/// Decodes strictly. A decoder for URLs would keep a stray `%`, and so hide a key that was not encoded.
+/// Decodes percent escapes, and returns `None` for a stray `%`. A lenient URL decoder would keep it, and so hide that the client forgot to encode the key.
 pub(super) fn percent_decode(path: &[u8]) -> Option<Vec<u8>> {
     let mut bytes = path.iter().copied();
     let mut key = Vec::new();

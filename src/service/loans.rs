@@ -1,13 +1,12 @@
-//! Keeps track of the streams of watches that other executors serve for a time (`shards/relay.rs`).
+//! Tracks the watch streams that the service has *offloaded*: a worker sends their events for a while (`shards/relay.rs`).
 //!
 //! ```text
-//!   busy, and up to date ── Lend ──> lent ── a request, a timer, a change of rights ── Recall ──+
-//!            ^                         +──── its client is behind, or all streams are quiet ────+
-//!            +────────────────────────────── Return ────────────────────────────────────────────+
+//!   busy, and up to date ── Lend ──> offloaded ── a request, a timer, new permissions ── Recall ──+
+//!            ^                           +──── its client is behind, or all streams are quiet ────+
+//!            +────────────────────────────────── Return ──────────────────────────────────────────+
 //! ```
 //!
-//! A relay has only the common case, so the rules of watches stand once, in `handlers/watch.rs`. Each event
-//! crosses to an executor once, however many watchers it has there.
+//! A worker handles only the common case and returns the stream for anything else, so the rules of watches are implemented only in `handlers/watch.rs`. Each event is sent to a worker once, however many of its watchers want it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,26 +16,26 @@ use crate::proto::etcdserverpb::ResponseHeader;
 use crate::store::{Allowance, Cursor, Events, Filter, Store};
 use crate::types::Revision;
 
-/// The watchers of a stream: the id, the filter and the first needed revision of each.
+/// The watchers of a stream that is handed to a worker: the watch id, the filter and the first needed revision of each.
 #[derive(Debug)]
 pub struct Loan(pub(super) Vec<(i64, Filter, Revision)>);
 
 /// All events of consecutive revisions, with the values that they replaced.
 #[derive(Debug)]
 pub struct Batch {
-    /// It has the last of these revisions.
+    /// The response header, whose revision is the last one in this batch.
     pub(super) header: ResponseHeader,
     pub(super) events: Events,
 }
 
-/// The state of a stream at the end of its loan.
+/// The state of a watch stream when a worker returns it to the service.
 #[derive(Debug)]
 pub struct Returned {
-    /// In the order of the loan: the first revision that a watcher needs, and that of its last event, if it got any.
+    /// For each watcher, in the order in which they were offloaded: the first revision that it still needs, and the revision of the last event that the worker sent for it, if any.
     pub(super) watchers: Vec<(Revision, Option<Revision>)>,
     /// The client has not taken the last response.
     pub(super) awaits_credit: bool,
-    /// The size of the responses during the loan.
+    /// The total size of the responses that the worker has sent.
     pub(super) sent_bytes: usize,
 }
 
@@ -44,7 +43,7 @@ pub struct Returned {
 #[derive(Clone, Copy, Debug)]
 pub struct Relayed {
     pub(super) executor: u16,
-    /// None of its streams needs an event before this revision.
+    /// No stream on this executor needs an event before this revision.
     pub(super) needed: Revision,
     /// The number of events sent since the previous report.
     pub(super) sent_events: u64,
@@ -58,16 +57,16 @@ impl Batch {
     }
 }
 
-/// The streams that are away.
+/// The watch streams that workers currently serve, and those that are on their way back to the service.
 #[derive(Default)]
 pub(super) struct Loans {
-    /// The executors that have streams.
+    /// The workers that have offloaded streams, by executor.
     borrowers: BTreeMap<u16, Borrower>,
-    /// The first revision that was not passed to them.
+    /// The first revision whose events have not been sent to the workers.
     next: Revision,
-    /// The streams that are recalled or returned, and have not had their turn.
+    /// The streams that were recalled or returned and have not run since. Each has the first revision that it may need, and its state once that has arrived.
     returning: BTreeMap<CallId, (Revision, Option<Returned>)>,
-    /// The same, by the first revision that they may need.
+    /// The streams of `returning`, sorted by the first revision that they may need.
     needs: BTreeSet<(Revision, CallId)>,
 }
 
@@ -77,7 +76,7 @@ struct Borrower {
 }
 
 impl Loans {
-    /// Lends a stream that needs no event up to `scanned`.
+    /// Records that a stream is offloaded. It must have read all events up to `scanned`.
     pub(super) fn lend(&mut self, id: CallId, scanned: Revision) {
         if self.borrowers.is_empty() {
             self.next = scanned.next();
@@ -86,7 +85,7 @@ impl Loans {
         self.borrowers.entry(id.executor).or_insert_with(new).streams.insert(id);
     }
 
-    /// Notes that a lent stream gets no further events.
+    /// Records that an offloaded stream is recalled, and gets no more events from its worker.
     pub(super) fn recall(&mut self, id: CallId) {
         let borrower = self.borrowers.get_mut(&id.executor).expect("the stream is lent");
         borrower.streams.remove(&id);
@@ -95,14 +94,14 @@ impl Loans {
         self.expect(id, needed, None);
     }
 
-    /// Keeps the state of a recalled stream until its turn.
+    /// Stores the state that a worker has returned, until the stream runs again.
     pub(super) fn returned(&mut self, id: CallId, returned: Returned) {
         self.take(id);
         let needed = returned.watchers.iter().map(|(next, _)| *next).min();
         self.expect(id, needed.expect("a lent stream has watchers"), Some(returned));
     }
 
-    /// Forgets a recalled stream, and returns its state if that has come.
+    /// Stops tracking a recalled stream, and returns its state if the worker has sent it.
     pub(super) fn take(&mut self, id: CallId) -> Option<Returned> {
         let (needed, returned) = self.returning.remove(&id)?;
         self.needs.remove(&(needed, id));
@@ -125,25 +124,24 @@ impl Loans {
         self.borrowers.values().flat_map(|borrower| &borrower.streams).copied().collect()
     }
 
-    /// Returns the first revision that the executors have yet to get, if any has streams.
+    /// Returns the first revision that must still be sent to the workers, or `None` if no stream is offloaded.
     pub(super) fn next(&self) -> Option<Revision> {
         (!self.borrowers.is_empty()).then_some(self.next)
     }
 
-    /// Returns the first revision that a stream needs, if it has returned and its client does not read.
+    /// Returns the first revision that a stream needs, if a worker has returned it and its client has not taken the last response.
     pub(super) fn needed_by(&self, id: CallId) -> Option<Revision> {
         let (needed, returned) = self.returning.get(&id)?;
         returned.as_ref().is_some_and(|it| it.awaits_credit).then_some(*needed)
     }
 
-    /// Returns the first revision that a stream may need once it is back.
+    /// Returns the oldest revision that any offloaded or returning stream may still need from the store.
     pub(super) fn first_needed(&self) -> Option<Revision> {
         let lent = self.borrowers.values().map(|borrower| borrower.needed);
         lent.chain(self.needs.first().map(|(needed, _)| *needed)).min()
     }
 
-    /// Reads the next whole revisions up to `scanned`. Returns their events and the last of them, or
-    /// `None` if the next revision is too large or lost.
+    /// Reads the next whole revisions for the workers, up to `scanned`. Returns their events and the last revision read, or `None` if the next revision is too large or no longer available.
     pub(super) fn read(
         &mut self,
         store: &Store,

@@ -1,4 +1,4 @@
-//! The table of methods. A call is its proto, one row here, and one handler.
+//! Lists every method of the server in one table, from which routing, permissions and metrics follow. A new method needs its proto definition, one row here, and one handler.
 
 use std::collections::VecDeque;
 
@@ -23,14 +23,13 @@ use crate::store::TxnLimits;
 
 /// Defines [`Method`], [`Request`] and [`Response`], each with a variant for each row.
 ///
-/// A row has its gRPC paths, and in brackets its HTTP paths below `/v3/`. A method without a path
-/// serves only `/kv/` (`key_call.rs`), and its messages are not part of the API.
+/// A row gives the method's properties, its gRPC paths, its HTTP paths below `/v3/` in brackets, and then its handler, request type and response type. A method without a path is reachable only through `/kv/` (`key_call.rs`), and its messages are not part of the public API.
 macro_rules! methods {
     ($(
         $name:ident: $api:ident $access:ident $right:ident $mode:ident $shape:ident $($path:literal)|* [$($http:literal),*]
             => $handler:path, $request:ty, $response:ty;
     )+) => {
-        /// A method of this server. The metrics have the name of the variant.
+        /// A method of this server. The name of the variant is its label in the metrics.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, AsRefStr, VariantArray)]
         pub enum Method { $(#[doc = stringify!($name)] $(#[doc = $path])* $name),+ }
 
@@ -38,7 +37,7 @@ macro_rules! methods {
         #[derive(Clone, Debug)]
         pub enum Request { $(#[doc = stringify!($name)] $(#[doc = $path])* $name($request)),+ }
 
-        /// A response, or a part of one.
+        /// A response, or one chunk of a large response.
         #[derive(Debug)]
         pub enum Response { $(#[doc = stringify!($name)] $(#[doc = $path])* $name($response)),+ }
 
@@ -73,7 +72,7 @@ macro_rules! methods {
                 match self { $(Method::$name => &[$($http),*]),+ }
             }
 
-            /// Returns the method's row of the table.
+            /// Returns the method's properties from the table of methods.
             #[must_use]
             pub fn row(self) -> Row {
                 match self {
@@ -90,7 +89,7 @@ macro_rules! methods {
             /// Decodes a request.
             ///
             /// # Errors
-            /// When the bytes are no request of this method, or it has too many operations.
+            /// When the bytes are not a valid request of this method, or the request has too many operations.
             pub fn decode(self, message: Bytes, limits: TxnLimits) -> Result<Request, Error> {
                 self.nesting().map(|nesting| nesting.check(&message, limits)).transpose()?;
                 match self { $(Method::$name => Message::decode(message).map(Request::$name)),+ }
@@ -318,19 +317,19 @@ methods! {
 /// The properties of a method.
 #[derive(Clone, Copy, Debug)]
 pub struct Row {
-    /// The API that it belongs to.
+    /// The API that the method belongs to.
     pub api: Api,
-    /// The certificate that a caller needs.
+    /// The access level that the caller's certificate must grant.
     pub access: Access,
-    /// The least right that a caller needs while access control is on.
+    /// The minimum permission that a caller needs while access control is on.
     pub right: Right,
-    /// Says whether it can change anything.
+    /// Says whether the method can change anything.
     pub mode: Mode,
-    /// The number of its messages.
+    /// Says how many requests and responses a call has.
     pub shape: Shape,
 }
 
-/// The rights that a certificate gives, in ascending order.
+/// The access level that a client certificate grants, in ascending order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Access {
     /// May read and write keys.
@@ -339,59 +338,58 @@ pub enum Access {
     Admin,
 }
 
-/// The right that a method needs, in ascending order. `guard.rs` checks it.
+/// The permission that a method requires, in ascending order. `guard.rs` checks it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Right {
-    /// None. Credentials are ignored.
+    /// Anyone may call the method. Credentials are ignored.
     Public,
-    /// Any user. Some requests need more: for the keys of a watch or a lease, or about other users.
+    /// Any authenticated user may call the method. Some requests need more: those for the keys of a watch or a lease, and those that concern other users.
     User,
-    /// Permissions for the keys of the request.
+    /// The caller needs permissions for the keys in the request.
     Keys,
-    /// The role `root`.
+    /// The caller needs the role `root`.
     Root,
 }
 
 /// Says whether a method can change anything.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// It changes nothing.
+    /// The method changes nothing.
     Read,
-    /// It renews leases. That is safe to repeat, so the service does if the outcome is unknown.
+    /// The method renews leases. That is idempotent, so the service retries it if the outcome is unknown.
     Renew,
-    /// It may change keys, members or the leader.
+    /// The method may change keys, members or the leader.
     Write,
 }
 
-/// The messages of a call.
+/// The pattern of requests and responses in a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shape {
     /// One request and one response.
     Unary,
-    /// One request, and one response that may wait for other clients without a limit.
+    /// One request and one response, which may wait indefinitely for other clients, as for a lock.
     Wait,
     /// One request and a finite number of responses.
     Stream,
     /// One request, and responses until the client ends the call.
     Watch,
-    /// Messages in both directions until the client ends the call. It opens with an empty request.
+    /// Messages in both directions until the client ends the call. The transport opens such a call with an empty request.
     Duplex,
 }
 
 impl Method {
-    /// Returns whether the client decides how long a call lasts. Its duration is then no latency.
+    /// Returns whether a call of this method lasts as long as its client wants. Its duration then says nothing about the server's latency.
     #[must_use]
     pub fn is_endless(self) -> bool {
         matches!(self.row().shape, Shape::Wait | Shape::Watch | Shape::Duplex)
     }
 
-    /// Returns whether a call keeps a lease or a key alive. It then waits for the turn of no other call, since a
-    /// thousand long lists would outlast a short time to live. Each of its steps is small.
+    /// Returns whether a call keeps a lease or a key alive. Such a call skips the run queue, where waiting behind a thousand long lists could outlast a short TTL. That is safe because each of its steps is small.
     pub(super) fn keeps_alive(self) -> bool {
         self.row().mode == Mode::Renew || self == Method::PutTtl
     }
 
-    /// Returns the memory of a decoded request of this length. Without the `message`, it returns the most.
+    /// Returns the memory that a request of `len_bytes` takes once it is decoded. If `message` is `None`, returns the upper bound for that length.
     #[must_use]
     pub fn decoded_bytes(
         self,
@@ -413,7 +411,7 @@ impl Method {
         }
     }
 
-    /// Returns the error of a call whose deadline passed after the service had its request.
+    /// Returns the error for a call whose deadline passed after the service had received its request.
     #[must_use]
     pub fn late(self) -> Error {
         Error::DeadlineExceeded(match self.row().mode {
@@ -422,8 +420,7 @@ impl Method {
         })
     }
 
-    /// Returns the error of a call whose response is dropped for `cause`. An executed write must
-    /// not be reported as refused, and the client of an endless stream should resume it.
+    /// Returns the error for a call whose response is dropped because of `cause`. An executed write must not be reported as rejected, and the client of a long-lived stream gets an error that makes it resume.
     #[must_use]
     pub fn unsent(self, cause: Error) -> Error {
         match self.row().mode {
@@ -435,7 +432,7 @@ impl Method {
     }
 }
 
-/// A stream of one method, with the message types that all methods share.
+/// Adapts the stream of one method to the `Request` and `Response` enums that the dispatcher uses.
 struct Erased<Q, R> {
     stream: Box<dyn Stream<Q, R>>,
     unwrap: fn(Request) -> Q,

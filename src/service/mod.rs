@@ -1,26 +1,24 @@
-//! Decides what each call means, who may make it, and what it may use.
+//! Implements the client API: what each call does, who may make it, and which resources it may use.
 //!
-//! The service is a pure state machine that owns the replica. The server and the simulator pass it
-//! the same inputs. It has no task, timer or lock.
+//! The service is a pure state machine that owns the replica. The server and the simulator pass it the same inputs. It has no task, timer or lock.
 //!
 //! ```text
-//!   dispatch    runs the calls and their waits                 call, guard, slots
-//!   shards      the other executors: gets, small writes and events
-//!   pages       the checks of /health and the like
-//!   key_call    maps /kv/KEY and its preconditions to one call      key_query
-//!   record      describes ended calls, for the logs and for `top`
-//!   pipeline    splits and joins the messages of a pipeline, for its transport
-//!   methods     one row for each method                        decoding
-//!   handlers    one function for each method
-//!   context     the waits of a handler, and streams            response, watchers, loans, claims
-//!   auth        passwords and tokens
-//!   error       every failure, and how clients see it; `reasons` lists them for the manual
-//!   user_agent  the clients that need answers of their own
-//!   admission   limits, budgets and turns
+//!   dispatch      runs the calls and their waits                    call, guard, slots
+//!   shards        the work of the other executors: gets, small writes and events
+//!   health_pages  the checks of /health, /livez and /readyz
+//!   key_call      maps /kv/KEY and its preconditions to one call    key_query
+//!   record        describes ended calls, for the logs and for `top`
+//!   pipeline      splits and joins the messages of a pipeline, for its transport
+//!   methods       one row for each method                           decoding
+//!   handlers      one function for each method
+//!   context       the waits of a handler, and streams               response, watchers, offload, claims
+//!   auth          passwords and tokens
+//!   error         every failure, and how clients see it; `reasons` lists them for the manual
+//!   user_agent    the clients that need special handling
+//!   admission     limits, budgets and fair queues
 //! ```
 //!
-//! Imports point down. `context.rs` explains how a handler is written, and `call.rs` what a
-//! transport must do.
+//! A module imports only those below it in this list. The right column names the helper modules of a layer. `context.rs` explains how to write a handler, and `call.rs` what a transport must do.
 
 mod admission;
 mod auth;

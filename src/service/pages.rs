@@ -1,6 +1,6 @@
-//! etcd's `/version`, `/health`, `/livez` and `/readyz`.
+//! Implements etcd's HTTP pages `/version`, `/health`, `/livez` and `/readyz`.
 //!
-//! A page is a list of checks, and a check is an ordinary call. The transport makes the calls.
+//! A page is a list of checks, and each check is an ordinary call. The transport makes these calls, and passes their results back.
 
 use serde_json::json;
 
@@ -15,7 +15,7 @@ const LIVEZ: &[Check] = &[Check::Answers];
 const READYZ: &[Check] =
     &[Check::NoAlarm(AlarmType::Corrupt), Check::StaleRead, Check::Read, Check::Voter];
 
-/// A page, and the results of its checks so far.
+/// One request for a health page: its checks, and their results so far.
 pub struct Page {
     format: Format,
     checks: Vec<Check>,
@@ -32,23 +32,23 @@ enum Format {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Check {
     NoAlarm(AlarmType),
-    /// A stale read, which also passes while the member does not serve: a restart would not help.
+    /// A stale read, as a liveness check. It also passes while the member rejects calls, because restarting the member would not help.
     Answers,
     StaleRead,
     Read,
-    /// The member is ready.
+    /// The member is ready to serve clients.
     Serves,
-    /// The same, and it is no learner.
+    /// The member is ready, and is not a learner.
     Voter,
 }
 
 impl Page {
-    /// The method that the metrics count a page as.
+    /// The method under which the metrics count a request for a health page.
     pub const METHOD: Method = Method::HealthCheck;
     /// The time limit of a check.
     pub const TIMEOUT_MS: u64 = 5_000;
 
-    /// Returns the page at a URL.
+    /// Returns the page for a URL's path and query, or `None` if there is no such page.
     #[must_use]
     pub fn at(path: &str, query: &str) -> Option<Page> {
         let options = || query.split('&').map(|it| it.split_once('=').unwrap_or((it, "")));
@@ -57,6 +57,7 @@ impl Page {
             |all: &[Check]| all.iter().copied().filter(|it| !has("exclude", it.name())).collect();
         let only = |all: &[Check], name| Some(vec![*all.iter().find(|it| it.name() == name)?]);
         let list = Format::List { is_verbose: options().any(|(name, _)| name == "verbose") };
+
         let (format, checks) = match path.rsplit_once('/')? {
             ("", "version") => (Format::Version, Vec::new()),
             ("", "health") => {
@@ -100,7 +101,7 @@ impl Page {
         Some((request, check == Check::Read))
     }
 
-    /// Takes the result of the [last request](Page::next_request).
+    /// Records the result of the [last request](Page::next_request).
     pub fn record(&mut self, result: Result<Option<Response>, Error>) {
         self.results.push(match (self.checks[self.results.len()], result) {
             (Check::NoAlarm(alarm), Ok(Some(Response::Alarm(it)))) if !it.alarms.is_empty() => {
@@ -114,7 +115,7 @@ impl Page {
             {
                 Err(Error::Refused(it.unready))
             }
-            // The other checks of a page report a member that is recovering, or sends its clients away.
+            // These checks pass for a member that is recovering or rejects calls. The page's other checks report that state.
             (
                 Check::Answers | Check::NoAlarm(_),
                 Err(Error::NotCaughtUp | Error::NotAMember | Error::NotServing(_)),
@@ -176,7 +177,7 @@ impl Page {
 }
 
 impl Check {
-    /// Returns the name that etcd has for it.
+    /// Returns etcd's name for this check.
     fn name(self) -> &'static str {
         match self {
             Check::NoAlarm(AlarmType::Corrupt) => "data_corruption",

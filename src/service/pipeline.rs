@@ -1,7 +1,6 @@
-//! The messages of `mokv.v1.Pipeline`. The transport runs the stream, and opens each call as an ordinary one.
+//! Parses and encodes the messages of `mokv.v1.Pipeline`, which carries many unary calls on one stream. The transport runs the stream, and opens each call in it as an ordinary call.
 //!
-//! prost would decode a message as a whole. Here each request stays encoded until its call begins, so a
-//! malformed one fails alone, and each gets the admission of a unary call.
+//! prost would decode a message as a whole. Here each request stays encoded until its call begins. So a malformed request fails alone, and each request goes through the same admission as a unary call.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::encoding::{
@@ -14,24 +13,24 @@ use super::methods::{Method, Response};
 use super::response::Encode;
 use crate::proto::mokv::v1::PipelineResponse;
 
-/// The methods, in the order of their fields in a call and in a result.
+/// The methods that a pipeline supports, in the order of their protobuf fields in a call and in a result.
 const METHODS: [Method; 7] = {
     use Method::*;
     [Get, Set, Delete, Range, Put, DeleteRange, Txn]
 };
-/// The numbers of fields.
+/// The protobuf field numbers in the messages of a pipeline.
 const ITEMS: u32 = 1;
 const ID: u32 = 1;
 const TIMEOUT: u32 = 2;
 const STATUS: u32 = 2;
 const FIRST_METHOD: u32 = 3;
 
-/// A `PipelineCall`.
+/// A `PipelineCall` whose request is still encoded.
 #[derive(Debug)]
 pub struct Envelope {
     /// The client's number for the call.
     pub id: u64,
-    /// 0 without a deadline.
+    /// The call's timeout, or 0 if it has none.
     pub timeout_ms: u32,
     /// The method and its encoded request.
     pub request: Result<(Method, Bytes), Error>,
@@ -43,10 +42,10 @@ enum Field<'a> {
     Other,
 }
 
-/// Removes the next call from the rest of a `PipelineRequest`.
+/// Removes the next call from `message`, which is the unparsed rest of a `PipelineRequest`.
 ///
 /// # Errors
-/// When the rest cannot be divided into calls.
+/// When `message` is too malformed to be divided into calls.
 pub fn take_call(message: &mut Bytes) -> Result<Option<Envelope>, Error> {
     let mut rest = &message[..];
     let mut call = None;
@@ -66,6 +65,7 @@ fn envelope(mut fields: &[u8], message: &Bytes) -> Envelope {
     let mut timeout_ms = 0;
     let mut request = None;
     let mut is_valid = true;
+
     while !fields.is_empty() {
         match take_field(&mut fields) {
             Some((ID, Field::Number(number))) => id = number,
@@ -79,13 +79,17 @@ fn envelope(mut fields: &[u8], message: &Bytes) -> Envelope {
                 }
             }
             Some(_) => is_valid = false,
-            None => (fields, is_valid) = (&[], false),
+            None => {
+                fields = &[];
+                is_valid = false;
+            }
         }
     }
+
     let request = match request {
         _ if !is_valid => Err(malformed("PipelineCall")),
         None => Err(Error::UnknownMethod("for this call: its request is missing or new".into())),
-        // Decoding copies their keys. Another request that waits must not keep the whole message.
+        // A get or delete may share the message's buffer, because decoding copies its key. Other requests are copied, so that a waiting one does not keep the whole message in memory.
         Some((method @ (Method::Get | Method::Delete), it)) => Ok((method, message.slice_ref(it))),
         Some((method, it)) => Ok((method, Bytes::copy_from_slice(it))),
     };
@@ -112,10 +116,10 @@ fn malformed(name: &str) -> Error {
     Error::MalformedMessage(format!("it is no valid {name}"))
 }
 
-/// Appends a result to a `PipelineResponse`: the parts of a response of `method`, or without one a status.
+/// Appends one result to a `PipelineResponse`. `parts` are the chunks of a response of `method`, or an error status if `method` is `None`.
 ///
 /// # Panics
-/// When pipelines lack the method.
+/// When pipelines do not support `method`.
 pub fn put_result(id: u64, method: Option<Method>, parts: &[impl Encode], out: &mut BytesMut) {
     let number = method.map_or(STATUS, |method| {
         let at = METHODS.iter().position(|it| *it == method);
@@ -123,7 +127,8 @@ pub fn put_result(id: u64, method: Option<Method>, parts: &[impl Encode], out: &
     });
     let bytes = parts.iter().map(Encode::len_bytes).sum::<usize>() as u64;
     let head_bytes = 2 + encoded_len_varint(id) + encoded_len_varint(bytes);
-    // A slice takes single bytes faster than `out` does.
+
+    // Encode the header on the stack, because a slice takes single bytes faster than `out` does.
     let mut head = [0; 40];
     let mut rest = &mut head[..];
     for (number, wire_type, value) in [
@@ -135,12 +140,13 @@ pub fn put_result(id: u64, method: Option<Method>, parts: &[impl Encode], out: &
         encode_varint(value, &mut rest);
     }
     let unused_bytes = rest.len();
+
     out.reserve(head.len() + bytes as usize);
     out.put_slice(&head[..head.len() - unused_bytes]);
     parts.iter().for_each(|part| part.put(out, |_, _| {}));
 }
 
-/// Returns the message which says that no further call has begun.
+/// Returns the final message of a pipeline, which states that the server has begun no further call.
 #[must_use]
 pub fn last_message() -> Response {
     Response::Pipeline(PipelineResponse { is_last: true, ..PipelineResponse::default() })

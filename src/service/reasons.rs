@@ -11,7 +11,7 @@ impl Error {
     /// Returns an example of each error that a client can get.
     #[must_use]
     pub fn examples() -> Vec<Error> {
-        // Clients get `Denied` in its place.
+        // Leave out `PermissionDenied`, because clients get `Error::Denied` in its place.
         let auth = AuthError::VARIANTS.iter().filter(|it| **it != AuthError::PermissionDenied);
 
         let mut all = Vec::from(own_examples());
@@ -33,7 +33,7 @@ impl Error {
     }
 }
 
-/// Returns each variant but the two that wrap other errors. With a new one, the length no longer fits.
+/// Returns an example of each variant of `Error`, except the two that wrap other errors. The array's length makes compilation fail if a new variant is missing here.
 #[rustfmt::skip]
 fn own_examples() -> [Error; Error::COUNT - 2] {
     use Error::*;
@@ -57,7 +57,7 @@ fn own_examples() -> [Error; Error::COUNT - 2] {
     ]
 }
 
-/// Returns each variant but the one that wraps an [`AuthError`], and the one that is an [`Error`] of its own.
+/// Returns an example of each variant of `StoreError`, except `Auth`, which wraps an [`AuthError`], and `PrefixQuotaExceeded`, which becomes an [`Error`] of its own.
 #[rustfmt::skip]
 fn store_examples() -> [StoreError; StoreError::COUNT - 2] {
     use StoreError::*;

@@ -1,9 +1,8 @@
-//! Responses that share their keys and values with the store.
+//! Defines responses that share their keys and values with the store, instead of copying them.
 //!
-//! The connection's executor encodes them straight into its buffer, so a value is copied once, and
-//! a large range only as fast as its client reads.
+//! The connection's executor encodes these responses directly into its buffer. So a value is copied once, and a large range only as fast as its client reads.
 //!
-//! The responses that apply builds, and those of small transactions, are copies.
+//! The responses that apply builds, and those of small transactions, are ordinary protobuf messages with copied values.
 
 use std::collections::VecDeque;
 
@@ -15,21 +14,21 @@ use smallvec::SmallVec;
 use crate::proto::etcdserverpb::{RangeResponse, WatchResponse};
 use crate::store::{Event, Events, Version};
 
-/// The size from which the values of events are sent without a copy.
+/// Values of at least this size are sent in watch events without being copied.
 const SHARED_VALUE_BYTES: usize = 4 << 10;
 
 /// The number of the field `kvs` in a `RangeResponse`.
 pub(super) const KVS: u8 = 2;
 
-/// Appends what the transport puts before a message of the given length.
+/// A function that appends the transport's framing for a message of the given length.
 pub type Prefix = fn(&mut BytesMut, usize);
 
-/// A response in protobuf's encoding: one message, several, or a part of one.
+/// A response that can be encoded as protobuf. It may be one message, several messages, or a chunk of a message.
 pub trait Encode {
     /// Returns the size of the encoding, without prefixes.
     fn len_bytes(&self) -> usize;
 
-    /// Returns the number of messages that begin in it.
+    /// Returns the number of messages that begin in this response.
     fn messages(&self) -> usize {
         1
     }
@@ -37,7 +36,7 @@ pub trait Encode {
     /// Appends the encoding, and calls `prefix` at the start of each message.
     fn put(&self, out: &mut BytesMut, prefix: Prefix);
 
-    /// Does the same without copying large values. The encoding is `chunks`, followed by `out`.
+    /// Like [`put`](Encode::put), but does not copy large values. The complete encoding is `chunks`, followed by `out`.
     fn put_sharing(&self, out: &mut BytesMut, prefix: Prefix, _chunks: &mut VecDeque<Bytes>) {
         self.put(out, prefix);
     }
@@ -59,7 +58,7 @@ impl<M: Message> Encode for M {
     }
 }
 
-/// One `api.GetResponse` for each version.
+/// Versions from the store, which are encoded as one `api.GetResponse` each.
 #[derive(Debug)]
 pub struct Values(pub SmallVec<Version, 1>);
 
@@ -80,7 +79,7 @@ impl Encode for Values {
     }
 }
 
-/// Elements of a repeated field of `mvccpb.KeyValue`.
+/// Versions from the store, which are encoded as a repeated field of type `mvccpb.KeyValue`.
 #[derive(Debug)]
 pub struct KeyValues {
     tag: u8,
@@ -107,7 +106,7 @@ impl KeyValues {
     }
 }
 
-/// A `RangeResponse` that needs no parts.
+/// A `RangeResponse` that is small enough to be sent in one chunk.
 #[derive(Debug)]
 pub struct SmallRange {
     /// The fields other than `kvs`.
@@ -139,16 +138,16 @@ impl Encode for SmallRange {
     }
 }
 
-/// A message, or a part of a large one. The encoded parts in a row are the encoded message.
+/// A whole message, or one chunk of a large message. Concatenating the encoded chunks gives the encoded message.
 #[derive(Debug)]
 pub enum Parted<M> {
     /// The whole message.
     Whole(M),
-    /// The next fragments. The first part also has the size of the message.
+    /// The next fragments of a large message. The first chunk also has the size of the whole message.
     Part(Option<usize>, Vec<Fragment>),
 }
 
-/// A stretch of an encoded message that ends between two fields.
+/// A section of an encoded message that starts and ends at field boundaries.
 #[derive(Debug)]
 pub enum Fragment {
     /// Encoded fields.
@@ -226,10 +225,10 @@ impl<R: Encode> Encode for Several<R> {
     }
 }
 
-/// A `WatchResponse`, or a part of one.
+/// A whole `WatchResponse`, or one chunk of a large one.
 #[derive(Debug)]
 pub struct WatchPart {
-    /// In the first part: the size of all parts, and the fields other than `events`.
+    /// The size of the whole response, and its fields other than `events`. Only the first chunk has these.
     head: Option<(usize, WatchResponse)>,
     pub(super) events: Events,
     len_bytes: usize,
@@ -241,7 +240,7 @@ impl WatchPart {
         WatchPart { head: None, events, len_bytes }
     }
 
-    /// Makes this the first part of a response whose other parts have `later_bytes`.
+    /// Makes this the first chunk of a response. `head` has the fields other than `events`, and `later_bytes` is the size of all following chunks.
     pub(super) fn first(mut self, head: WatchResponse, later_bytes: usize) -> WatchPart {
         self.len_bytes += head.encoded_len();
         self.head = Some((self.len_bytes + later_bytes, head));
@@ -312,7 +311,7 @@ impl Encode for WatchPart {
     }
 }
 
-/// A field of a message whose fields are numbered from 1. Zero and empty are omitted.
+/// The value of a protobuf field. In an array of fields, the position gives the field number, starting at 1. Zero and empty values are not encoded.
 enum Field<'a> {
     Bytes(&'a [u8]),
     Number(u64),

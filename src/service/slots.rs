@@ -1,8 +1,8 @@
-//! A table with one value for each open call.
+//! Defines a slab that maps the id of each open call to a value.
 
 use super::call_id::CallId;
 
-/// Values by the executor and the slot of their calls. Each has the generation of its call.
+/// Values indexed by the executor and the slot of a call id. Each value is stored with its call's generation, so that the id of an ended call finds nothing.
 pub(super) struct Slots<T>(Vec<Vec<Option<(u32, T)>>>);
 
 impl<T> Default for Slots<T> {
@@ -27,19 +27,19 @@ impl<T> Slots<T> {
         slots[slot] = Some((id.generation, value));
     }
 
-    /// Returns the value of a call, unless that has ended.
+    /// Returns the value of a call, or `None` if that call has ended.
     pub(super) fn peek(&self, id: CallId) -> Option<&T> {
         let (generation, value) =
             self.0.get(usize::from(id.executor))?.get(id.slot as usize)?.as_ref()?;
         (*generation == id.generation).then_some(value)
     }
 
-    /// Does the same, for a change.
+    /// Returns the value of a call for modification, or `None` if that call has ended.
     pub(super) fn get(&mut self, id: CallId) -> Option<&mut T> {
         self.slot(id)?.as_mut().map(|(_, value)| value)
     }
 
-    /// Returns the value of a call that is known to be open.
+    /// Returns the value of a call that must be open. Panics if it has ended.
     pub(super) fn open(&mut self, id: CallId) -> &mut T {
         self.get(id).expect("the call is open")
     }
@@ -49,7 +49,7 @@ impl<T> Slots<T> {
         self.slot(id)?.take().map(|(_, value)| value)
     }
 
-    /// Drops the value of an open call where it is, which saves the copy of a large one.
+    /// Drops the value of an open call in place. Unlike `take`, this does not copy a large value.
     pub(super) fn remove(&mut self, id: CallId) {
         *self.slot(id).expect("the call is open") = None;
     }
@@ -63,7 +63,7 @@ impl<T> Slots<T> {
         })
     }
 
-    /// Returns the slot of a call, if that call has it.
+    /// Returns the slot of `id`, or `None` if it is empty or belongs to another generation.
     fn slot(&mut self, id: CallId) -> Option<&mut Option<(u32, T)>> {
         let slot = self.0.get_mut(usize::from(id.executor))?.get_mut(id.slot as usize)?;
         let (owner, _) = slot.as_ref()?;

@@ -16,13 +16,13 @@ pub(crate) struct Solo {
     pub(crate) logged: Vec<(Occasion, Record)>,
     /// The messages for workers, other than outputs.
     pub(crate) sent: Vec<(usize, Message)>,
-    /// The details of the denied calls. Their outputs have the plain error, which is easier to compare.
+    /// The details of each permission denial. In the outputs, these are replaced by the plain error, which is easier to compare.
     pub(crate) denials: Vec<String>,
     /// The number of jobs that have run, such as hashes of passwords.
     pub(crate) jobs: usize,
-    /// The number of writes that were answered as parts of groups.
+    /// The number of writes that completed as part of a write group.
     pub(crate) grouped: usize,
-    /// No further write completes.
+    /// While this is true, no disk write completes.
     pub(crate) is_disk_hung: bool,
 }
 
@@ -32,7 +32,7 @@ impl Solo {
         Solo::with_history(limits, max_memory_bytes, 1 << 20)
     }
 
-    /// Returns the same with another limit of the history.
+    /// Like `new`, with a custom limit for the size of the history.
     pub(crate) fn with_history(
         limits: Limits,
         max_memory_bytes: usize,
@@ -41,7 +41,7 @@ impl Solo {
         Solo::with_layout(limits, max_memory_bytes, history_bytes, Layout { executors: 1 })
     }
 
-    /// Returns the same with several executors. The caller runs the workers.
+    /// Like `with_history`, with several executors. The caller must run the workers.
     pub(crate) fn with_layout(
         limits: Limits,
         max_memory_bytes: usize,
@@ -54,7 +54,7 @@ impl Solo {
         })
     }
 
-    /// Returns the same after a change of the replica's usual configuration.
+    /// Returns a server that has not created its cluster yet. `change` adjusts the default configuration of its replica.
     pub(crate) fn with_config(
         limits: Limits,
         layout: Layout,
@@ -122,7 +122,7 @@ impl Solo {
         self.run_observed(elapsed_ms, &mut |_| {})
     }
 
-    /// Does the same, and calls `observe` wherever a driver may do other work.
+    /// Like `run`, but calls `observe` at each point where a real driver could do other work.
     pub(crate) fn run_observed(
         &mut self,
         elapsed_ms: u64,

@@ -1,4 +1,4 @@
-//! Tests of calls on a cluster of one, without a transport.
+//! Tests the service's calls on a cluster of one member, without a transport.
 
 mod allocations;
 mod auth;
@@ -47,7 +47,7 @@ const HEAD: Head = Head {
     request_ms: 0,
 };
 
-/// A slot that [`Solo::call_all`] does not use.
+/// The call slot for a test's long-lived stream. [`Solo::call_all`] never uses it.
 const STREAM: usize = 9999;
 
 fn id(slot: usize) -> CallId {
@@ -181,7 +181,7 @@ fn requests_are_accepted_up_to_their_limits() {
     assert_eq!(set(0, 0), Err(Error::InvalidKey(0)));
     assert_eq!(set(MAX_KEY_BYTES + 1, 0), Err(Error::InvalidKey(MAX_KEY_BYTES + 1)));
     assert_eq!(set(1, MAX_VALUE_BYTES + 1), Err(Error::ValueTooLarge(MAX_VALUE_BYTES + 1)));
-    // The transaction around this delete is too large to be logged.
+    // The delete itself is within the limit, but the transaction that wraps it is too large to be logged.
     let range_end = vec![b'x'; TxnLimits::DEFAULT.bytes - 8].into();
     let delete = pb::DeleteRangeRequest { key: "a".into(), range_end, prev_kv: false };
     assert_eq!(solo.call::<()>(Request::DeleteRange(delete)), Err(Error::RequestTooLarge));
@@ -291,7 +291,7 @@ fn a_delete_passes_values_that_wait_for_memory_and_may_use_their_budgets() {
     solo.fill(110, 100_000);
     solo.service.tell(crate::replica::Input::ResidentMemory(17 << 20), solo.now_ms);
 
-    // The budget allows one client only a few such responses.
+    // With `prev_kv`, each put reserves response memory, and one client's budget allows only a few of them.
     let update = |key| Request::Put(pb::PutRequest { prev_kv: true, ..put(key, 1) });
     (0..8).for_each(|slot| solo.input(slot, Input::open(HEAD, update(slot))));
     assert!(solo.run(1).is_empty());
@@ -421,7 +421,7 @@ fn the_fields_of_maintenance_are_filled_as_in_etcd() {
     let compaction = pb::CompactionRequest { revision: 2, physical: false };
     solo.call::<()>(Request::Compact(compaction)).unwrap();
     let filled: pb::HashKvResponse = solo.call(hash_kv()).unwrap();
-    // Release 0.10.0 answers with the same hash.
+    // The hash must stay equal to the one that release 0.10.0 returns.
     assert_eq!((filled.hash, filled.compact_revision), (1_848_274_107, 2));
 
     let defragmented = solo.call(Request::Defragment(pb::DefragmentRequest {}));

@@ -1,10 +1,10 @@
-//! Recognizes the clients that need answers of their own, by the header `user-agent`.
+//! Recognizes, by the header `user-agent`, the client libraries that need special handling.
 //!
-//! The rows match in different ways, and each way is released: another would change some client's answers.
+//! The patterns deliberately match in different ways. Released servers use exactly these rules, so unifying them would change the responses that some clients get.
 
 use strum::VariantArray;
 
-/// Gives a quirk to each client that matches.
+/// The quirks of known clients. A client has the quirk of every pattern that its user agent matches.
 const CLIENTS: [(Pattern, Quirk); 9] = [
     (Pattern::Product("grpc-go/"), Quirk::DropsCancelReasons),
     (Pattern::Product("grpc-go/"), Quirk::FailsOverByText),
@@ -14,25 +14,24 @@ const CLIENTS: [(Pattern, Quirk); 9] = [
     (Pattern::Anywhere("tonic/"), Quirk::LimitsSmallFrames),
     (Pattern::Anywhere("grpc"), Quirk::AcceptsDetails),
     (Pattern::Anywhere("connect-"), Quirk::AcceptsDetails),
-    // A library puts its name after the program's, so a shortened agent may have lost it.
+    // A gRPC library appends its name to the program's, so a truncated user agent may have lost it. Assume such a library.
     (Pattern::Shortened, Quirk::AcceptsDetails),
 ];
 
-/// A behaviour of a client that changes its answers.
+/// A behaviour of a client library that the server must adapt its responses to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, VariantArray)]
 pub enum Quirk {
-    /// The client closes an established watch without the server's reason.
+    /// The client hides the server's reason when an established watch is cancelled.
     DropsCancelReasons,
     /// After a lost majority, the client tries another member only if the error omits the cause.
     FailsOverByText,
-    /// The client may be the Go program's, which calls `GetServers` again only when a connection breaks.
+    /// The client may be that of mökv's Go predecessor, which calls `GetServers` again only when a connection breaks.
     KeepsServerList,
-    /// The client reads past revisions to notice a cluster that has gone back, and learns from a compacted watch how far
-    /// back a history reaches. Below the compaction, it can do neither.
+    /// The client reads past revisions to detect a cluster that was rolled back, and learns from a compacted watch how far back the history reaches. Neither works if its watch resumes below the compacted revision.
     ChecksLineage,
-    /// The client shows the text of an error, and does not compare it with etcd's.
+    /// The client displays the text of an error, and does not compare it with etcd's texts.
     ShowsErrorText,
-    /// The client ends the connection if many small frames are unread.
+    /// The client closes the connection if many small HTTP/2 frames are unread.
     LimitsSmallFrames,
     /// The client accepts the details of an error in the trailers.
     AcceptsDetails,
@@ -42,15 +41,15 @@ const _: () = assert!(Quirk::VARIANTS.len() <= u8::BITS as usize);
 
 #[derive(Clone, Copy)]
 enum Pattern {
-    /// A word of the kept part begins with this text.
+    /// A word of the truncated header begins with this text.
     Product(&'static str),
-    /// The kept part has this text, in any case.
+    /// The truncated header contains this text, ignoring case.
     Anywhere(&'static str),
-    /// The kept part has the greatest length.
+    /// The header has reached the maximum length, so its end may be lost.
     Shortened,
 }
 
-/// The start of a client's header, and its quirks.
+/// A client's `user-agent` header, truncated, with the quirks that follow from it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct UserAgent {
     kept: Vec<u8>,
@@ -59,7 +58,7 @@ pub struct UserAgent {
 }
 
 impl UserAgent {
-    /// The most bytes of the header that are kept.
+    /// The header is truncated to this length.
     pub const MAX_BYTES: usize = 128;
 
     /// Classifies the client that has sent `header`.
@@ -77,13 +76,13 @@ impl UserAgent {
         self.quirks & (1 << quirk as u8) != 0
     }
 
-    /// Returns whether `header` has the same kept part.
+    /// Returns whether `header`, once truncated, equals this user agent.
     #[must_use]
     pub fn is(&self, header: &[u8]) -> bool {
         self.kept == kept_part(header)
     }
 
-    /// Returns the kept part of the header.
+    /// Returns the truncated header.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8] {
         &self.kept

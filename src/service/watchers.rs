@@ -1,15 +1,12 @@
-//! Wakes the calls that wait for changes of keys.
+//! Indexes the watchers of keys, and wakes their calls when those keys change.
 //!
 //! ```text
-//!   parked in an index ── the scan finds its event ──> woken ── its call reads the store ──> parked
+//!   parked in an index ── the scan finds its event ──> woken ── taken by its call, which reads the store ──> parked
 //! ```
 //!
-//! One scan follows the events of the store. A watcher is only a revision: it reads past and new
-//! events in the same way, and has no queue. One whose client does not read stays out of the index,
-//! so it costs writes nothing.
+//! A single scan follows the events of the store, and wakes the matching watchers. A watcher has no event queue, only the next revision that it needs, so it reads past and new events in the same way. A watcher whose client does not read stays out of the index, so it adds no cost to writes.
 //!
-//! The index has each range under the longest prefix of all its keys. An event looks up its key, and
-//! those prefixes of it whose length is in use.
+//! The index stores each range under the longest common prefix of its keys. For an event, the scan looks up its key, and each prefix of that key whose length some range uses.
 
 use std::cmp::Reverse;
 use std::collections::btree_map::Entry;
@@ -23,27 +20,27 @@ use super::loans::Loans;
 use crate::store::{Cursor, Filter, Store, Version, Watched};
 use crate::types::Revision;
 
-/// The next revision of a watcher while another executor has its stream.
+/// The placeholder for a watcher's next revision while its stream is offloaded to a worker.
 const LENT: Revision = Revision(u64::MAX);
-/// The most watchers that one survey visits.
+/// The maximum number of watchers that one search for the slowest watchers visits.
 const SURVEY_VISITS: usize = 64 << 10;
-/// The most watchers that it finds.
+/// The maximum number of watchers that a search for the slowest watchers returns.
 const SURVEY_FINDS: usize = 40;
 
-/// All watchers of an executor. `C` names a call.
+/// All watchers of an executor. `C` is the type that identifies a call.
 pub(super) struct Watchers<C> {
     all: Slab<Watcher<C>>,
-    /// The parked watchers, by the hash of their prefix.
+    /// The index of parked watchers, which have read all their events and wait for the next. Its key is the hash of a watcher's key or prefix.
     parked: BTreeMap<u32, SmallVec<Slot, 4>>,
-    /// The number of ranges, by the length of their prefix.
+    /// For each prefix length, the number of watched ranges whose prefix has that length.
     prefix_lengths: BTreeMap<usize, usize>,
     /// The number of watchers that are not parked, by their next revision.
     behind: BTreeMap<Revision, usize>,
-    /// The woken watchers that their call has not taken.
+    /// For each call, the watchers that were woken and that the call has not taken yet.
     woken: BTreeMap<C, Vec<Slot>>,
-    /// The next event of the scan.
+    /// The position of the next event that the scan will visit.
     scan: Cursor,
-    /// The event before it, while that has further watchers to wake.
+    /// The remaining work if the scan paused before it had woken all watchers of an event.
     waking: Option<Waking>,
     pub(super) sent_events: u64,
     pub(super) compacted: u64,
@@ -52,30 +49,28 @@ pub(super) struct Watchers<C> {
 /// The parked watchers that the scan has yet to visit for an event.
 struct Waking {
     cause: Cause,
-    /// Keys of the index. The last one is next.
+    /// The index buckets that remain to be visited. The last one is visited next.
     hashes: SmallVec<u32, 4>,
-    /// The watchers of that key are visited from the last to the first, and this many are left. A
-    /// removal moves only the last one, so it hides none.
+    /// The number of watchers that remain to be visited in the current bucket. They are visited from last to first, so a concurrent `swap_remove`, which moves only the last watcher, cannot make the scan skip one.
     left: usize,
 }
 
 enum Cause {
     Event(Version),
-    /// A snapshot has replaced the store, whose events now begin at this revision. Any watcher may
-    /// have lost some.
+    /// A snapshot has replaced the store, whose events now begin at this revision. Any watcher may have lost events, so all are woken.
     Loss(Revision),
 }
 
 /// The numbers for the metrics of watches.
 #[derive(Clone, Copy, Debug)]
 pub struct WatchCounts {
-    /// The watchers.
+    /// The number of open watchers.
     pub open: usize,
-    /// Those that have events to read.
+    /// The number of watchers that have events to read.
     pub behind: usize,
-    /// The events that were sent since the start.
+    /// The number of events that were sent since the server started.
     pub events: u64,
-    /// The watches that have ended as compacted since the start.
+    /// The number of watches that have ended as compacted since the server started.
     pub compacted: u64,
 }
 
@@ -86,17 +81,17 @@ pub(super) struct Survey {
     found: Vec<Slot>,
 }
 
-/// Names a watcher.
+/// The index of a watcher in its executor's table of watchers.
 pub(super) type Slot = u32;
 
 pub(super) struct Watcher<C> {
     pub(super) filter: Filter,
     pub(super) options: Options,
     pub(super) call: C,
-    /// It needs no event before this revision. While it is parked, it needs none before the scan.
+    /// The first revision that this watcher needs. While it is parked, it also needs nothing before the position of the scan.
     next: Revision,
     prefix_hash: u32,
-    /// Its position among the parked watchers of this hash, if it is parked.
+    /// The watcher's position in its bucket of the index, or `None` if it is not parked.
     parked_at: Option<u32>,
 }
 
@@ -104,14 +99,13 @@ pub(super) struct Watcher<C> {
 #[derive(Clone, Copy, Default)]
 pub(super) struct Options {
     pub(super) id: i64,
-    /// The revision that the client named, or 0.
+    /// The start revision that the client requested, or 0.
     pub(super) start: Revision,
-    /// The earliest revision at which its client may resume it. etcd's Go client does so after its last event, or
-    /// else at the revision of the last response, not after it.
+    /// The earliest revision at which the client may resume this watch. etcd's Go client resumes after its last event. If the last response had no event, it resumes at that response's revision and not after it.
     pub(super) resumes_at: Revision,
     pub(super) takes_fragments: bool,
     pub(super) takes_progress: bool,
-    /// It got events since the last progress notifications.
+    /// True if the watch got events since the last round of progress notifications.
     pub(super) was_active: bool,
     pub(super) owes_progress: bool,
     pub(super) is_cancelled: bool,
@@ -154,15 +148,17 @@ impl<C: Copy + Ord> Watchers<C> {
         self[slot].next
     }
 
-    /// Adds a watcher of the events from revision `next` on, to a store at revision `last`.
+    /// Adds a watcher for the events from revision `next` on. `last` is the store's current revision, after which the scan restarts if this is the only watcher.
     pub(super) fn add(&mut self, call: C, filter: Filter, next: Revision, last: Revision) -> Slot {
         if self.all.is_empty() {
             self.scan = Cursor::at(last.next());
             self.waking = None;
         }
+
         let prefix = range_prefix(&filter.key, &filter.range_end);
         prefix.inspect(|prefix| count_up(&mut self.prefix_lengths, prefix.len()));
         let prefix_hash = crc32fast::hash(prefix.unwrap_or(&filter.key));
+
         let options = Options::default();
         let slot =
             self.all.insert(Watcher { filter, options, call, next, prefix_hash, parked_at: None })
@@ -172,14 +168,14 @@ impl<C: Copy + Ord> Watchers<C> {
         slot
     }
 
-    /// Notes that a taken watcher has read all events before `next`.
+    /// Records that a watcher has read all events before `next`. The watcher must not be parked.
     pub(super) fn advance(&mut self, slot: Slot, next: Revision) {
         let before = std::mem::replace(&mut self[slot].next, next);
         count_up(&mut self.behind, next);
         count_down(&mut self.behind, before);
     }
 
-    /// Takes a parked watcher, for another executor. Returns the first revision that it needs.
+    /// Removes a parked watcher from the index, because its stream is offloaded to a worker. Returns the first revision that it needs.
     pub(super) fn lend(&mut self, slot: Slot) -> Revision {
         self.unpark(slot);
         let next = self[slot].next;
@@ -190,14 +186,14 @@ impl<C: Copy + Ord> Watchers<C> {
     /// Returns the parked watchers that want an event.
     pub(super) fn matching(&self, event: &Version) -> impl Iterator<Item = Slot> {
         let mut hashes = self.hashes_of(event.key());
-        // Two prefixes of a key may have one hash.
+        // Two prefixes of a key may have the same hash, and their bucket must be visited only once.
         hashes.sort_unstable();
         hashes.dedup();
         let parked = hashes.into_iter().flat_map(|hash| &self.parked[&hash]);
         parked.copied().filter(|slot| self[*slot].wants(event))
     }
 
-    /// Parks a taken watcher, or wakes it again if the scan has passed it.
+    /// Parks a watcher that its call has finished reading with. Wakes it again instead if the scan is already past its next revision, because it may have missed an event.
     pub(super) fn release(&mut self, slot: Slot) {
         let Watcher { call, next, prefix_hash, .. } = self[slot];
         if (next, 0) < (self.scan.revision, self.scan.offset) {
@@ -209,7 +205,7 @@ impl<C: Copy + Ord> Watchers<C> {
         parked.push(slot);
     }
 
-    /// Wakes a watcher if it is parked. Returns whether it is now the only woken one of its call.
+    /// Wakes a watcher if it is parked. Returns true if its call had no woken watcher before, and so must be scheduled.
     pub(super) fn wake(&mut self, slot: Slot) -> bool {
         if !self.unpark(slot) {
             return false;
@@ -219,7 +215,7 @@ impl<C: Copy + Ord> Watchers<C> {
         woken.len() == 1
     }
 
-    /// Takes the woken watchers of a call, which must release or remove each.
+    /// Takes the woken watchers of a call. The call must pass each of them to `release` or `remove`.
     pub(super) fn take_woken(&mut self, call: C) -> Vec<Slot> {
         self.woken.remove(&call).unwrap_or_default()
     }
@@ -228,7 +224,7 @@ impl<C: Copy + Ord> Watchers<C> {
         self.woken.contains_key(&call)
     }
 
-    /// Removes a parked or taken watcher.
+    /// Removes a watcher and returns its filter. The watcher must be parked or taken by its call, and not in the list of woken watchers.
     pub(super) fn remove(&mut self, slot: Slot) -> Filter {
         self.unpark(slot);
         let Watcher { filter, next, .. } = self.all.remove(slot as usize);
@@ -258,16 +254,19 @@ impl<C: Copy + Ord> Watchers<C> {
     pub(super) fn scan(&mut self, store: &Store, max_visits: usize) -> Vec<C> {
         let mut calls = Vec::new();
         let mut visits = max_visits;
+
         if self.scan.revision < store.first_kept_event() && self.waking.is_none() {
             let cause = Cause::Loss(store.first_kept_event());
             let hashes = self.parked.keys();
             self.waking =
                 Some(Waking { cause, hashes: hashes.copied().collect(), left: usize::MAX });
         }
+
         if let Some(waking) = self.waking.take() {
             self.continue_waking(waking, &mut visits, &mut calls);
             return calls;
         }
+
         for event in store.events_from(self.scan) {
             if event.revision() > store.revision() || self.parked.is_empty() {
                 break;
@@ -288,11 +287,12 @@ impl<C: Copy + Ord> Watchers<C> {
                 return calls;
             }
         }
+
         self.scan.reach(store.revision().next());
         calls
     }
 
-    /// Returns the history that the store should keep. Watchers that have lost events need no more.
+    /// Returns the history that the store should keep for the watchers. Watchers whose events are already freed are ignored, because more history would not help them.
     pub(super) fn watched(
         &self,
         store: &Store,
@@ -306,8 +306,9 @@ impl<C: Copy + Ord> Watchers<C> {
         (!self.all.is_empty()).then_some(Watched { needed, wanted, max_bytes })
     }
 
-    /// Visits further watchers and those found before. Returns the ones that are furthest behind revision
-    /// `last`, with that distance. `needed_by` knows the progress of a lent stream.
+    /// Returns the watchers that are furthest behind revision `last`, each with its lag in revisions.
+    ///
+    /// One call visits only the next part of all watchers, and the results of the previous call. `needed_by` returns the next revision of a stream that was offloaded.
     pub(super) fn survey(
         &self,
         survey: &mut Survey,
@@ -316,6 +317,7 @@ impl<C: Copy + Ord> Watchers<C> {
     ) -> Vec<(&Watcher<C>, u64)> {
         let part = survey.next..self.all.capacity().min(survey.next + SURVEY_VISITS);
         survey.next = if part.end < self.all.capacity() { part.end } else { 0 };
+
         let earlier =
             survey.found.iter().map(|slot| *slot as usize).filter(|it| !part.contains(it));
         let measure = |slot: usize| {
@@ -330,6 +332,7 @@ impl<C: Copy + Ord> Watchers<C> {
                 slot as Slot,
             ))
         };
+
         let mut found = Vec::from_iter(earlier.chain(part.clone()).filter_map(measure));
         if found.len() > SURVEY_FINDS {
             found.select_nth_unstable(SURVEY_FINDS);
@@ -339,24 +342,26 @@ impl<C: Copy + Ord> Watchers<C> {
         found.into_iter().map(|(Reverse(behind), slot)| (&self[slot], behind)).collect()
     }
 
-    /// Returns the keys of the index that have watchers that may want the events of a key.
+    /// Returns the hashes of the index buckets whose watchers may match an event for `key`.
     fn hashes_of(&self, key: &[u8]) -> SmallVec<u32, 4> {
         let prefixes = self.prefix_lengths.range(..key.len()).map(|(len, _)| &key[..*len]);
         let hashes = prefixes.chain([key]).map(crc32fast::hash);
         hashes.filter(|hash| self.parked.contains_key(hash)).collect()
     }
 
-    /// Wakes the watchers that want an event, as far as the visits go.
+    /// Wakes the parked watchers that match the cause of `waking`. If `visits` runs out first, saves the remaining work for the next scan.
     fn continue_waking(&mut self, mut waking: Waking, visits: &mut usize, calls: &mut Vec<C>) {
         while let Some(hash) = waking.hashes.last() {
             if *visits == 0 {
                 self.waking = Some(waking);
                 return;
             }
+
             let parked = self.parked.get(hash).map_or(&[][..], |parked| parked);
             let parked = &parked[..parked.len().min(waking.left)];
             waking.left = parked.len().saturating_sub(*visits);
             *visits = visits.saturating_sub(parked.len().max(1));
+
             let wants = |slot: &Slot| match &waking.cause {
                 Cause::Event(it) => self[*slot].wants(it),
                 Cause::Loss(_) => true,
@@ -366,6 +371,7 @@ impl<C: Copy + Ord> Watchers<C> {
                 let is_first = self.wake(slot);
                 calls.extend(is_first.then(|| self[slot].call));
             }
+
             if waking.left == 0 {
                 waking.hashes.pop();
                 waking.left = usize::MAX;
@@ -376,7 +382,7 @@ impl<C: Copy + Ord> Watchers<C> {
         }
     }
 
-    /// Takes a watcher out of the index. Returns false if it was not parked.
+    /// Removes a watcher from the index. Returns false if it was not parked.
     fn unpark(&mut self, slot: Slot) -> bool {
         #[cfg(test)]
         crate::store::steps::load(slot as usize);
@@ -398,7 +404,7 @@ impl<C: Copy + Ord> Watchers<C> {
 }
 
 impl Options {
-    /// Notes that the client gets events, of which the last has this revision.
+    /// Records that events were sent to the client, the last of them with revision `last`.
     pub(super) fn sent_events(&mut self, last: Revision) {
         self.was_active = true;
         self.resumes_at = last.next();
@@ -430,7 +436,7 @@ impl<C> IndexMut<Slot> for Watchers<C> {
 /// Returns a prefix of all keys of a range, or `None` for a single key.
 pub(super) fn range_prefix<'a>(key: &'a [u8], range_end: &[u8]) -> Option<&'a [u8]> {
     let (last, front) = range_end.split_last()?;
-    // Every key before "ac" that is not before "ab" begins with "ab".
+    // Compare with the range end minus one. For example, all keys from "ab" up to but excluding "ac" begin with "ab".
     let below_end = front.iter().copied().chain(last.checked_sub(1));
     Some(&key[..key.iter().zip(below_end).take_while(|(start, end)| *start == end).count()])
 }

@@ -1,26 +1,20 @@
-//! Divides a resource among clients, with one account for each address.
+//! Shares a limited resource, such as memory, fairly among clients. Each IP address counts as one client.
 //!
-//! A client may take more only while it holds no more than is free. So the first one gets at most
-//! half, the next one half of the rest, and the last part is for a client that has none.
+//! A client may take more only if it then holds no more than remains free. So the first client gets at most half of the budget, and the second at most half of the rest. A client that holds nothing may take whatever is free.
 //!
-//! Behind a proxy or NAT, many programs share an address, and one of them can hold that half for a long time. So
-//! some uses may take more of a budget. None takes all, so other addresses still get in:
+//! Behind a proxy or NAT, many programs share an address, and one of them can hold that address's half for a long time. So the following requests may exceed the half. None may take the whole budget, so other addresses are still admitted:
 //!
-//! | use | its address may then hold |
+//! | request | its address may then hold |
 //! |---|---|
-//! | a [connection](Budget::for_connection) that holds nothing or little, beside others of its address | 3/4 |
-//! | the same for a claim that can wait. It leaves room for the largest claim of another address | 2/3 |
-//! | a renewal of leases, so that no writes can crowd it out | 7/8 |
+//! | from a [connection](Budget::for_connection) that holds little or nothing, while others of its address hold more | 3/4 |
+//! | the same, as a claim that can wait. It leaves capacity for the largest claim of another address | 2/3 |
+//! | a lease renewal, so that writes cannot crowd it out | 7/8 |
 //!
-//! Claims that do not fit wait in a fair queue. The client that holds least goes first, and within it the
-//! connection that holds least. The claims of one connection keep their order.
+//! A *claim* is a request for an amount that may wait. Claims that do not fit wait in a fair queue. The client that holds least is served first, and within that client the connection that holds least. The claims of one connection keep their order.
 //!
-//! Executors can [share](Budget::shared) a budget. Each has its own accounts and queue, and may use what
-//! the others leave. So a client on one executor gets as much as on a server that has no other.
+//! Executors can [share](Budget::shared) a budget. Each executor has its own accounts and queue, and may use what the other executors leave free. So a client on one executor gets as much as it would on a server with a single executor.
 //!
-//! Requests, the keys of transactions, events and responses have separate budgets, which a call takes
-//! in that order. With a single one, calls that hold a request could wait for ever for their response.
-//! The transport holds the budget for requests, because only it can withhold a client's window.
+//! Requests, transaction keys, events and responses have separate budgets, which a call acquires in that order. With a single budget, requests could use all of it, and their calls would wait forever for response memory. The transport owns the budget for requests, because only the transport can withhold a client's flow-control window.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,38 +26,39 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 /// An executor reports its use of a shared budget in steps of this size, so most calls touch no shared
 /// counter.
 const REPORTED_STEP: usize = 64 << 10;
-/// A connection holds little while it has at most one in this many parts of the budget.
+/// A connection counts as holding little while it holds at most `capacity / LITTLE_PARTS`.
 const LITTLE_PARTS: usize = 32;
-/// A client may hold this many times as much as is free, for a connection that holds little and for a renewal.
+/// For a connection that holds little, its client may hold up to this multiple of the free amount (3/4 of the budget).
 const LITTLE_FACTOR: usize = 3;
+/// For a lease renewal, a client may hold up to this multiple of the free amount (7/8 of the budget).
 const RENEWAL_FACTOR: usize = 7;
 
-/// A limited resource: bytes, keys or jobs. Clones share it.
+/// A limited resource (bytes, keys or jobs) that clients share fairly. Clones refer to the same budget.
 #[derive(Clone)]
 pub struct Budget {
     accounts: Rc<RefCell<Accounts>>,
     connection: u64,
 }
 
-/// A client's part of a budget, or its claim in the queue. Dropping it returns either.
+/// An amount that a client holds of a budget, or is queued for. Dropping the permit returns the amount, or leaves the queue.
 pub struct Permit {
     accounts: Rc<RefCell<Accounts>>,
     holder: Holder,
     amount: usize,
-    /// The number of its claim, if it was queued. It holds `amount` once the claim is gone.
+    /// The number of the permit's claim, if it had to queue. The permit holds `amount` once that claim has left the queue.
     claim: Option<u64>,
-    /// The amount that it has returned until it is [resumed](Permit::resume).
+    /// The amount that was temporarily returned to the budget. [`resume`](Permit::resume) acquires it again.
     suspended: usize,
 }
 
-/// The way in which a permit grows.
+/// The kind of request by which a permit grows. It decides how far a client may exceed its fair share.
 #[derive(Clone, Copy)]
 enum Growth {
-    /// It can wait in the queue, and may be large.
+    /// A request that can wait in the queue, and may be large.
     Claim,
-    /// It is refused unless it fits now.
+    /// A request that is rejected unless it fits now.
     Immediate,
-    /// The same for a renewal of leases.
+    /// A lease renewal. It is also rejected unless it fits now, but its client may hold more.
     Renewal,
 }
 
@@ -74,16 +69,18 @@ struct Holder {
     client: IpAddr,
 }
 
-/// The position of a connection with waiting claims among those of its client. The least goes first.
+/// The sort key of a connection with waiting claims, among the connections of its client. The smallest is served first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Turn {
+    /// The amount that the connection holds.
     held: usize,
-    /// The number and the amount of its oldest claim.
+    /// The number of the connection's oldest claim. `amount` is the size of that claim.
     number: u64,
     amount: usize,
     holder: Holder,
 }
 
+/// One executor's state of a budget: the amounts that clients hold, and the waiting claims.
 #[derive(Default)]
 struct Accounts {
     capacity: usize,
@@ -93,17 +90,18 @@ struct Accounts {
     all_used: Arc<AtomicUsize>,
     /// The sum of `held`. Only [`Permit::charge`] raises it above the capacity.
     used: usize,
-    /// Without the clients that hold nothing.
+    /// The amount that each client holds. A client that holds nothing has no entry.
     held: BTreeMap<IpAddr, usize>,
-    /// The same for each connection.
+    /// The amount that each connection holds. A connection that holds nothing has no entry.
     held_on: BTreeMap<Holder, usize>,
     /// The waiting claims of each connection, by number. No queue is empty.
     queues: BTreeMap<Holder, BTreeMap<u64, Claim>>,
-    /// The turn of each queue, by client. So a grant does not visit the thousands of connections of a proxy.
+    /// The connections that have waiting claims, sorted for each client. With this index, a grant need not visit the thousands of connections of a proxy.
     turns: BTreeMap<IpAddr, BTreeSet<Turn>>,
     last_claim: u64,
 }
 
+/// A queued request for an amount, and the callback that runs when it is granted.
 struct Claim {
     amount: usize,
     granted: Box<dyn FnOnce()>,
@@ -116,8 +114,9 @@ impl Budget {
         Budget::shared(capacity, capacity, Arc::default())
     }
 
-    /// Creates an executor's view of the budget whose use `all_used` counts. The executor can always
-    /// use `own_capacity`, even if the sum then exceeds `capacity`.
+    /// Creates one executor's view of a budget that all executors share. `all_used` counts their total use.
+    ///
+    /// This executor can always use `own_capacity`, even if the total then exceeds `capacity`.
     #[must_use]
     pub fn shared(capacity: usize, own_capacity: usize, all_used: Arc<AtomicUsize>) -> Budget {
         let own_capacity = own_capacity.min(capacity);
@@ -125,13 +124,13 @@ impl Budget {
         Budget { accounts: Rc::new(RefCell::new(accounts)), connection: 0 }
     }
 
-    /// Returns the same budget for one connection. The connections of a client must have different numbers.
+    /// Returns a handle to the same budget whose permits are charged to `connection`. The connections of a client must have different numbers.
     #[must_use]
     pub fn for_connection(&self, connection: u64) -> Budget {
         Budget { accounts: Rc::clone(&self.accounts), connection }
     }
 
-    /// Returns the size of the budget, without the use of other executors.
+    /// Returns the capacity that is available to this executor, after subtracting what the other executors use.
     #[must_use]
     pub fn capacity(&self) -> usize {
         self.accounts.borrow().present_capacity()
@@ -163,7 +162,7 @@ impl Budget {
         !self.is_contended() && self.accounts.borrow().admits(holder, amount, Growth::Claim)
     }
 
-    /// Returns whether a claim waits.
+    /// Returns whether any claim is waiting in the queue.
     #[must_use]
     pub fn is_contended(&self) -> bool {
         !self.accounts.borrow().queues.is_empty()
@@ -178,7 +177,7 @@ impl Permit {
         self.resize_for(false, amount)
     }
 
-    /// Does the same. For a renewal, the client may hold more.
+    /// Like [`resize`](Permit::resize), but allows the client a larger share if `is_renewal` is true.
     #[must_use]
     pub fn resize_for(&mut self, is_renewal: bool, amount: usize) -> bool {
         let growth = if is_renewal { Growth::Renewal } else { Growth::Immediate };
@@ -190,7 +189,9 @@ impl Permit {
         fits
     }
 
-    /// Takes `amount` if it is this permit's turn. A permit that holds some has had its turn.
+    /// Takes `amount` if it fits and no other claim is waiting. Returns false if the caller must queue.
+    ///
+    /// A permit that already holds an amount was admitted before, so it changes to `amount` without waiting again.
     #[must_use]
     pub fn acquire(&mut self, amount: usize) -> bool {
         let accounts = self.accounts.borrow();
@@ -202,18 +203,21 @@ impl Permit {
             _ => !self.is_waiting(),
         };
         drop(accounts);
+
         if has_turn {
             self.charge(amount);
         }
         has_turn
     }
 
-    /// Queues a claim after [`acquire`](Permit::acquire) has failed, unless one is queued.
-    /// `granted` is called when the permit holds the amount. It must not use the budget.
+    /// Queues a claim after [`acquire`](Permit::acquire) has failed. Does nothing if this permit already has a claim.
+    ///
+    /// `granted` is called once the permit holds the amount. The callback must not use the budget, which is borrowed while it runs.
     pub fn enqueue(&mut self, amount: usize, granted: impl FnOnce() + 'static) {
         if self.claim.is_some() {
             return;
         }
+
         let accounts = &mut *self.accounts.borrow_mut();
         accounts.last_claim += 1;
         self.amount = accounts.cap(amount);
@@ -225,13 +229,13 @@ impl Permit {
         accounts.grant();
     }
 
-    /// Holds `amount` whether or not it fits, because it is in use already.
+    /// Sets the held amount even if it exceeds the budget. Use this for memory that is already allocated.
     pub fn charge(&mut self, amount: usize) {
         let amount = self.accounts.borrow().cap(amount);
         self.set(amount);
     }
 
-    /// Returns the held amount to the budget, and remembers it.
+    /// Returns the held amount to the budget temporarily, until [`resume`](Permit::resume).
     pub(in crate::service) fn suspend(&mut self) {
         self.suspended += self.amount;
         self.set(0);
@@ -249,13 +253,13 @@ impl Permit {
         self.amount
     }
 
-    /// Returns whether it holds a part of a budget that others wait for.
+    /// Returns whether this permit holds some of the budget while other claims are waiting.
     #[must_use]
     pub fn is_wanted(&self) -> bool {
         self.amount > 0 && !self.is_waiting() && !self.accounts.borrow().queues.is_empty()
     }
 
-    /// Returns whether its claim is in the queue.
+    /// Returns whether this permit's claim is still in the queue.
     #[must_use]
     pub fn is_waiting(&self) -> bool {
         self.claim.is_some_and(|claim| {
@@ -264,10 +268,12 @@ impl Permit {
         })
     }
 
+    /// Sets the held amount, withdraws this permit's claim if it is still queued, and grants the claims that now fit.
     fn set(&mut self, amount: usize) {
         if amount == self.amount && self.claim.is_none() {
             return;
         }
+
         let mut accounts = self.accounts.borrow_mut();
         accounts.change(self.holder, |accounts| {
             let withdrawn =
@@ -275,6 +281,7 @@ impl Permit {
             let held = if withdrawn.is_some() { 0 } else { self.amount };
             accounts.book(self.holder, held, amount);
         });
+
         self.amount = amount;
         accounts.grant();
     }
@@ -296,7 +303,7 @@ impl Accounts {
     }
 
     fn present_capacity(&self) -> usize {
-        // Only a permit of this executor can wake a waiting claim.
+        // Only a release on this executor can wake a waiting claim. If this executor holds nothing, no release will come, so it must ignore the other executors or the claim would wait forever.
         if self.used == 0 {
             return self.capacity;
         }
@@ -304,13 +311,12 @@ impl Accounts {
         self.capacity.saturating_sub(others).max(self.own_capacity)
     }
 
-    /// Counts a larger amount as a third of the budget. A client then gets one such claim at a
-    /// time, and its smaller ones fit beside it.
+    /// Limits `amount` to a third of the budget. A client can then hold one oversized claim at a time, and its smaller claims still fit beside it.
     fn cap(&self, amount: usize) -> usize {
         amount.min(self.capacity.div_ceil(3))
     }
 
-    /// Returns whether a connection may take `more`.
+    /// Returns whether the fairness rules of this module allow `holder` to take `more` in addition to what it holds.
     fn admits(&self, holder: Holder, more: usize, growth: Growth) -> bool {
         let Some(left) = self.present_capacity().checked_sub(self.used + more) else {
             return false;
@@ -320,6 +326,7 @@ impl Accounts {
             return true;
         }
 
+        // The client would exceed its half of the budget, which only the exceptions for shared addresses and renewals allow.
         let own = self.held_on(holder);
         let holds_little = own < held && (own == 0 || own + more <= self.capacity / LITTLE_PARTS);
         match growth {
@@ -329,7 +336,7 @@ impl Accounts {
         }
     }
 
-    /// Changes the account or the queue of a connection, and updates its turn.
+    /// Runs `change`, which modifies the balance or the queue of `holder`, and then updates the position of `holder` in the fair queue.
     fn change<T>(&mut self, holder: Holder, change: impl FnOnce(&mut Accounts) -> T) -> T {
         let before = self.turn_of(holder);
         let result = change(self);
@@ -351,15 +358,16 @@ impl Accounts {
         Some(Turn { held: self.held_on(holder), number: *number, amount: claim.amount, holder })
     }
 
-    /// Replaces `before` by `after` in the accounts of a connection and its client.
+    /// Changes one permit's amount from `before` to `after`, in the totals of its connection, its client and the budget.
     fn book(&mut self, holder: Holder, before: usize, after: usize) {
+        debug_assert!(before <= self.held_on(holder), "a connection returns only what it holds");
         replace_part(&mut self.held, holder.client, before, after);
         replace_part(&mut self.held_on, holder, before, after);
 
         let was_reported = reported(self.used);
         self.used = self.used - before + after;
         if reported(self.used) != was_reported {
-            // The sum wraps, so this also subtracts.
+            // Both operations wrap, so adding the difference also works when the use has decreased.
             let change = reported(self.used).wrapping_sub(was_reported);
             self.all_used.fetch_add(change, Ordering::Relaxed);
         }
@@ -374,6 +382,7 @@ impl Accounts {
         claim
     }
 
+    /// Grants waiting claims in fair order, for as long as they fit.
     fn grant(&mut self) {
         while let Some(Turn { holder, number, amount, .. }) = self.next_turn() {
             let claim = self.change(holder, |accounts| {
@@ -384,8 +393,9 @@ impl Accounts {
         }
     }
 
-    /// Returns the next turn whose claim fits. While a client without any waits, the others get no
-    /// more, so that many small claims cannot starve a large one.
+    /// Returns the claim to grant next, if it fits.
+    ///
+    /// While a client that holds nothing is waiting, clients that already hold some of the budget get no more. Otherwise their many small claims could starve its large one.
     fn next_turn(&self) -> Option<Turn> {
         let heads = self.turns.iter().filter_map(|(client, turns)| {
             let turn = turns.first()?;
@@ -398,7 +408,7 @@ impl Accounts {
     }
 }
 
-/// Replaces `before` by `after` in the sum of `key`. A sum of zero has no entry.
+/// Subtracts `before` from the sum of `key` and adds `after`. Removes the entry if the sum becomes zero.
 fn replace_part<K: Ord>(sums: &mut BTreeMap<K, usize>, key: K, before: usize, after: usize) {
     match sums.get(&key).unwrap_or(&0) - before + after {
         0 => sums.remove(&key),
@@ -443,7 +453,7 @@ mod tests {
         let most =
             |permit: &mut Permit| (1..).take_while(|n| permit.resize(n * REPORTED_STEP)).count();
         assert_eq!(permits.each_mut().map(most), [32, 16, 8, 4, 4]);
-        // No release on another executor would wake this claim.
+        // An executor that holds nothing admits the claim, because a release on another executor could not wake it.
         assert!(!claim(&budget(), 1, 20 * REPORTED_STEP).is_waiting());
         drop(permits);
         assert_eq!(all_used.load(Ordering::Relaxed), 0);
@@ -466,7 +476,7 @@ mod tests {
         let stuck = [100; 30].map(|amount| claim(&frozen, 1, amount));
         assert_eq!(budget.used(), 1600);
 
-        // Small claims pass together, and large ones one after the other.
+        // Small claims are granted together, and large claims one after the other.
         let small = [10; 11].map(|amount| claim(&other, 1, amount));
         assert_eq!(small.iter().position(Permit::is_waiting), Some(10));
         drop(small);
@@ -475,7 +485,7 @@ mod tests {
         drop(first);
         assert!(!second.is_waiting());
 
-        // What the frozen one returns goes to the connection that holds less.
+        // The amount that the stalled connection returns goes to the connection that holds less.
         let third = claim(&other, 1, 500);
         let _rest = Vec::from_iter(stuck.into_iter().skip(10));
         assert_eq!((third.is_waiting(), budget.used()), (false, 1600));

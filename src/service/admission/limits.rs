@@ -1,190 +1,180 @@
-//! Every limit for clients. `docs/reference/limits.md` explains those that users can set or must act on.
+//! Defines every limit that the server imposes on clients. `docs/reference/limits.md` explains those that users can set or must act on.
 //!
-//! Most limits are budgets of memory. Without them, a burst of large requests or a client that reads nothing
-//! would take the memory that the keys need. Each budget is a share of the memory limit, with a floor so that
-//! a small server still takes a large request, and a ceiling:
+//! Most limits are memory budgets. Without them, a burst of large requests or a client that reads nothing would use up the memory that the keys need. Each budget is a share of the memory limit. It has a ceiling, and a floor so that a small server still accepts a large request:
 //!
-//! | budget | share | range | beyond it |
+//! | budget | share | range | when it is exhausted |
 //! |---|---|---|---|
 //! | requests above 2 KiB, once decoded | 1/16 | 8 to 128 MiB | a request waits in its client |
 //! | responses above 8 KiB | 1/16 | 8 to 512 MiB | a call waits |
-//! | open calls and waiting requests | 1/8 | 16 to 512 MiB | a call is refused |
+//! | open calls and waiting requests | 1/8 | 16 to 512 MiB | a call is rejected |
 //! | what busy pipelines send ahead, 2 to 8 MiB each | 1/16 | 8 to 512 MiB | each large message takes a round trip |
 //! | watches | 1/8 | 8 MiB to 1 GiB | a new watch is cancelled |
 //! | unread events above 8 KiB | 1/32 | 8 to 256 MiB | responses get smaller, and a stream waits |
 //! | events and large values of one worker shard | 1/64, divided by the executors | 1 to 64 MiB | the first executor sends them |
 //! | encoded copies of grouped writes that wait for admission | 1/128 | 1 to 64 MiB | further writes wait one by one |
-//! | compacted history that watchers still read | 1/16; 1/64 while memory is scarce | | a watch ends as compacted |
+//! | compacted history that watchers still read | 1/16; 1/64 while memory is low | | a watch ends as compacted |
 //!
 //! An open call counts as 2 KiB, and a request that waits for admission as up to 64 KiB more. Events count
 //! until the client has read them. In gRPC, their values of 4 KiB or more do not count, because the response
 //! shares them with the store. The executors share the limits for connections, requests and open calls, so
 //! more cores lower none of them.
 //!
-//! The limits of keys and values, and the ceilings of transactions, are part of the log's format, so
-//! `types` and `store` define them.
+//! The size limits of keys and values, and the upper bounds of transactions, are part of the log format, so `types` and `store` define them.
 
 use crate::store::TxnLimits;
 
 const KIB: usize = 1 << 10;
 const MIB: usize = 1 << 20;
-/// The memory limit that allows one connection. That is more than an idle one needs with TLS.
+/// The server allows one connection for each this many bytes of its memory limit. An idle TLS connection needs less.
 const CONNECTION_BYTES: usize = 56 * KIB;
 
-/// The limits of a server. Each budget is divided among the clients: see [`Budget`](crate::service::Budget).
+/// The limits that a server imposes on its clients. Each budget is shared fairly among them: see [`Budget`](crate::service::Budget).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// The most open connections. A further one replaces an unfinished handshake, a
-    /// connection of the client with the most, or an idle one.
+    /// The maximum number of open connections. At the limit, a new connection replaces an unfinished handshake, a connection of the client that has the most, or an idle connection.
     pub max_connections: usize,
     /// The time after which a connection counts as idle.
     pub min_idle_ms: u64,
-    /// The most open calls of a connection. The client's library queues further ones. Some libraries
-    /// use one for each watch.
+    /// The maximum number of open calls on one connection. The client's library queues any further calls. Some libraries open one call for each watch.
     pub max_streams: u32,
-    /// The most health watches. Each has a timer.
+    /// The maximum number of open gRPC health watches. Each one needs a timer.
     pub health_watches: usize,
-    /// The most backups that are sent at once. Further ones wait.
+    /// The maximum number of backups that are sent at once. Further backup requests wait.
     pub backups: usize,
-    /// The most passwords that are hashed at once. Further calls wait.
+    /// The maximum number of passwords that are hashed at once. Further calls wait.
     pub password_jobs: usize,
     /// The bcrypt cost of new passwords, from 4 to 31.
     pub bcrypt_cost: u32,
-    /// The time after its issue or its last use at which a token ends.
+    /// The lifetime of a token, counted from its issue or its last use.
     pub token_ttl_ms: u64,
-    /// The budget for the watches of keys. One beyond it is refused.
+    /// The memory budget for the state of key watches. A new watch that would exceed it is rejected.
     pub watcher_bytes: usize,
-    /// The budget for events, until the client has taken them. A stream waits for it. This is also
-    /// the largest message of a JSON stream that is sent as one chunk.
+    /// The memory budget for watch events that clients have not read yet. A stream waits while it is exhausted. This is also the size of the largest message of a JSON stream that is sent as one chunk.
     pub event_bytes: usize,
-    /// An executor's budget for the events and large values that it sends by itself. The service sends
-    /// those beyond it.
+    /// Each worker's memory budget for the events and large values that it sends itself. Responses beyond this budget are sent by the service instead.
     pub shard_bytes: usize,
-    /// The service looks up this many gets of one shard itself, because waking the owner would cost more.
+    /// The service looks up as many as this number of gets for one shard itself, because waking the shard's worker would cost more.
     pub small_group_gets: usize,
-    /// The most bytes of commands in the groups of writes that wait for admission.
+    /// The maximum total size of the encoded commands in write groups that wait for admission.
     pub waiting_group_bytes: usize,
-    /// The compacted history that is kept for watchers that have not read it.
+    /// The maximum size of the compacted history that is kept for watchers that have not read it yet.
     pub watched_history_bytes: usize,
-    /// The interval of progress notifications.
+    /// The interval between the progress notifications of an idle watch.
     pub progress_interval_ms: u64,
-    /// The least time without a leader after which calls with `hasleader` fail. Elections take less.
+    /// The minimum time without a leader before calls with etcd's `hasleader` option fail. A normal election takes less.
     pub max_leaderless_ms: u64,
-    /// The bytes that a client may send of a request that waits for admission, once its connection is
-    /// narrow. The windows of 1024 calls fit into its client's half of `buffer_bytes`.
+    /// The HTTP/2 window of a stream after the server has reduced it: the bytes that a client may send of a request that is not admitted yet. The windows of 1024 calls fit into one client's half of `buffer_bytes`.
     pub stream_window_bytes: u32,
-    /// The bytes that a connection may have on their way. A busy pipeline may send as many ahead.
+    /// The HTTP/2 window of a connection: the bytes that may be in flight on it. A busy pipeline may send as many bytes ahead of admission.
     pub connection_window_bytes: u32,
-    /// The budget for what busy pipelines send ahead. Beyond it, each large message takes a round trip.
+    /// The budget for the bytes that busy pipelines send ahead of admission. Once it is exhausted, each large message takes an extra round trip.
     pub window_bytes: usize,
-    /// The memory limit. Requests that block a proxy may borrow half of what is free of it.
+    /// The server's memory limit. If waiting requests stall a proxy's connection, they may be admitted with up to half of the free memory.
     pub memory_bytes: usize,
-    /// The silence after which a client of HTTP/2 gets a ping.
+    /// The server pings an HTTP/2 client after receiving nothing from it for this long.
     pub keepalive_interval_ms: u64,
-    /// The time in which it must answer.
+    /// The time within which a client must respond to a keepalive ping.
     pub keepalive_timeout_ms: u64,
 
-    /// The budget for requests, from their first byte until their answer. A request waits for it.
+    /// The memory budget for requests, held from a request's first byte until its response. A request waits while it is exhausted.
     pub request_bytes: usize,
-    /// The part of it that an executor has whatever the others use.
+    /// The part of `request_bytes` that each executor can always use, whatever the other executors hold.
     pub own_request_bytes: usize,
-    /// Requests up to this size skip admission, so that deletes and reads pass waiting values.
+    /// Requests up to this size skip admission, so that deletes and reads do not queue behind large puts.
     pub small_request_bytes: usize,
-    /// The budget for responses, until the client has taken them. A call waits for it. The response of an
-    /// executed write cannot wait, so it is dropped as `UNSENT` once its client holds twice this budget.
+    /// The memory budget for responses that clients have not read yet. A call waits while it is exhausted.
+    ///
+    /// The response to an executed write cannot wait. It is dropped with the error `UNSENT` if its client already holds twice this budget.
     pub response_bytes: usize,
     /// Responses up to this size skip admission.
     pub small_response_bytes: usize,
-    /// The budget for open calls, waiting requests and small unread responses. That memory is already
-    /// in use, so a call beyond it is refused.
+    /// The memory budget for open calls, waiting requests and small unread responses. Waiting would not free that memory, so a call beyond this budget is rejected.
     pub buffer_bytes: usize,
-    /// The part of it that an executor has whatever the others use.
+    /// The part of `buffer_bytes` that each executor can always use, whatever the other executors hold.
     pub own_buffer_bytes: usize,
-    /// The limits of one transaction. That of every request follows from them.
+    /// The limits of one transaction. The maximum size of any request is derived from them.
     pub txn: TxnLimits,
-    /// The key budget of logged transactions in flight. It bounds the delay of the writes behind them.
-    /// A transaction counts with an estimate of the keys that it reads. The estimate stops at 4,096 keys, and
-    /// a larger transaction counts as a third of this budget, as does any estimate above that third. One client
-    /// gets half of the budget, which apply visits in about 6 ms.
+    /// The budget for the keys that in-flight write transactions may visit. It bounds the delay of the writes behind them in the log.
+    ///
+    /// A transaction is charged an estimate of the keys that it reads. The estimate stops at 4,096 keys. A larger transaction is charged a third of this budget, which is also the maximum charge. One client gets half of the budget, and applying that many keys takes about 6 ms.
     pub txn_keys: usize,
-    /// Transactions up to this many keys skip admission. Those of Kubernetes read one.
+    /// Transactions that visit up to this many keys skip admission. The transactions of Kubernetes read one key.
     pub small_txn_keys: usize,
 
-    /// The most keys that a read visits in one turn. That takes a fraction of a millisecond.
+    /// The maximum number of keys that a read visits in one time slice. That takes a fraction of a millisecond.
     pub turn_keys: usize,
-    /// The payload of one part of a streamed or large response.
+    /// The payload size of one chunk of a streamed or large response.
     pub part_bytes: usize,
 
-    /// The longest wait of a call without a deadline, for a budget or for memory.
+    /// The maximum time for which a call without a deadline waits for a budget or for memory.
     pub max_wait_ms: u64,
-    /// The longest time from the head of a call to the end of its request.
+    /// The maximum time from the arrival of a call's headers to the end of its request.
     pub max_receiving_ms: u64,
-    /// The longest time for which a client may read nothing from its socket.
+    /// The maximum time for which a client may read nothing from its socket.
     pub max_unread_ms: u64,
-    /// The same for one response. A slow client reads a part of its window first.
+    /// The maximum time for which a client may read nothing of one response. It is long, because a slow client must consume a part of its flow-control window before the server sees progress.
     pub max_unread_stream_ms: u64,
-    /// The same while other calls need the memory that the response holds.
+    /// The maximum time for which a client may leave a response unread while other calls need the memory that it holds.
     pub max_unread_contended_ms: u64,
-    /// The interval at which a connection checks the four times above. The keepalive times have this
-    /// resolution too.
+    /// The interval at which a connection checks its timeouts for receiving and for unread data. The keepalive times have this resolution too.
     pub tick_ms: u64,
     /// The time that open calls have to finish after a shutdown begins.
     pub drain_ms: u64,
 
-    /// A call that takes longer is slow.
+    /// A call that takes longer than this in total is logged as slow.
     pub slow_call_ms: u64,
-    /// So is one that spends longer in the store.
+    /// A call that spends longer than this in the store is also logged as slow.
     pub slow_store_ms: u64,
-    /// Each write, administrative call and refusal is logged.
+    /// Enables the audit log, which records each write, administrative call and rejection.
     pub audits: bool,
-    /// A store that has never had a key refuses calls for keys until access control is on.
+    /// If true, a store that has never had a key rejects calls that use keys until access control is enabled.
     pub await_auth: bool,
 }
 
 impl Limits {
     /// The largest request with the default settings.
     pub const MAX_MESSAGE_BYTES: usize = TxnLimits::DEFAULT.message_bytes();
-    /// The largest head of a request.
+    /// The maximum size of the HTTP headers of a request.
     pub const MAX_HEAD_BYTES: usize = 16 * KIB;
     /// The time limit for a client's HTTP/2 preface, or its first HTTP/1 head.
     pub const HANDSHAKE_MS: u64 = 10_000;
-    /// The connections for each executor with any memory limit.
+    /// The number of connections that each executor accepts, however low the memory limit is.
     pub const MIN_CONNECTIONS: usize = 4096;
-    /// The most messages of one [`Input::Messages`](crate::service::Input::Messages).
+    /// The maximum number of messages in one [`Input::Messages`](crate::service::Input::Messages).
     pub const MAX_BATCHED_MESSAGES: usize = crate::types::MAX_RENEWALS;
-    /// Messages of a pipeline up to this size skip admission, so that its reads pass waiting values.
+    /// Pipeline messages up to this size skip admission, so that a pipeline's reads do not queue behind large puts.
     pub const SMALL_PIPELINE_BYTES: usize = 64 * KIB;
-    /// The least interval of progress notifications, as in etcd.
+    /// The minimum interval of progress notifications, as in etcd.
     pub const MIN_PROGRESS_INTERVAL_MS: u64 = 100;
-    /// The least time to live of a lease, in seconds, as in etcd. A shorter one is raised to it.
+    /// The minimum time to live of a lease, in seconds, as in etcd. A shorter one is raised to it.
     pub const MIN_TTL_S: i64 = crate::types::Lease::MIN_TTL_S;
     /// The longest time to live of a lease, in seconds, as in etcd.
     pub const MAX_TTL_S: i64 = crate::types::Lease::MAX_TTL_S;
-    /// The most leases. A snapshot copies all of them without a pause.
+    /// The maximum number of leases. It is limited because a snapshot copies all leases without yielding.
     pub const MAX_LEASES: usize = crate::types::Lease::MAX_COUNT;
-    /// The most memory of a list of the keys of a lease, which is one response.
+    /// The maximum memory for listing the keys of one lease. They must fit into a single response.
     pub const MAX_LISTED_BYTES: usize = 32 * MIB;
 
-    /// Returns the most open calls of one pipeline. Eight pipelines have as many as the streams of a connection.
+    /// Returns the maximum number of open calls in one pipeline: an eighth of the streams that a connection may have.
     #[must_use]
     pub fn pipeline_calls(&self) -> usize {
         self.max_streams.div_ceil(8) as usize
     }
 
-    /// Returns the largest result of a read in a pipeline. A transaction may read as much as one with writes.
+    /// Returns the maximum size of the result of a read in a pipeline. A read-only transaction may return more than a range: as much as a transaction with writes.
     #[must_use]
     pub fn pipelined_bytes(&self, is_range: bool) -> usize {
         self.txn.message_bytes() + if is_range { 0 } else { crate::store::Estimate::MOST.bytes }
     }
 
-    /// Returns the most events that another executor sends in one response, which needs no fragments. As
-    /// many may always wait there for one stream.
+    /// Returns the maximum size of the events that a worker sends in one watch response. Such a response never needs etcd's fragmentation. A worker can always queue this many bytes for one stream.
     pub(in crate::service) fn relayed_bytes(&self) -> usize {
         self.txn.bytes.min(8 * self.part_bytes)
     }
 
-    /// Derives the limits from a server's memory limit. All calls of a client may reach one executor, so
-    /// no limit of a client is divided by their number.
+    /// Derives the limits from a server's memory limit.
+    ///
+    /// All calls of a client may arrive at one executor, so no per-client limit is divided by the number of executors.
     #[must_use]
     pub fn new(memory_bytes: usize, executors: usize) -> Limits {
         let buffer_part = |parts: usize| (memory_bytes / 8 / parts).clamp(16 * MIB, 512 * MIB);
@@ -259,7 +249,7 @@ mod tests {
             for executors in 2..=256 {
                 let many = Limits::new(memory_bytes, executors);
                 assert!(many.max_connections >= one.max_connections.max(4096 * executors));
-                // The first executor sends what exceeds `shard_bytes`.
+                // `shard_bytes` may shrink without limiting clients, because the first executor sends whatever exceeds it.
                 let Limits { max_connections, shard_bytes, .. } = many;
                 let Limits { own_request_bytes, own_buffer_bytes, .. } = many;
                 let own = Limits { own_request_bytes, own_buffer_bytes, ..one };

@@ -1,4 +1,4 @@
-//! Limits what clients may use, and divides memory and turns among them.
+//! Limits what clients may use, and shares memory and CPU time fairly among them.
 
 pub(super) mod budget;
 pub(super) mod limits;

@@ -1,22 +1,14 @@
-//! Lets the renewals of quiet clients wait for each other, so that they share a commit.
+//! Delays the lease renewals of quiet clients briefly, so that many renewals share one commit.
 //!
-//! Each commit costs every member messages and a flush, and a fleet of clients renews its leases one at a
-//! time. Most of them need no prompt answer. So a *deferrable* renewal waits at its client's member until
-//! another write enters that member's queue, or until [`SPACING_MS`] after the last deferred ones have left.
-//! At a low rate it therefore leaves at once. The leader never delays a forwarded renewal.
-//! Nor does a stream's first renewal wait, one on `/kv/`, or one whose lease has about a second left.
+//! Each commit costs every member messages and a disk flush, and a fleet of clients renews its leases one at a time. Most of these clients do not need a prompt response. So a *deferrable* renewal waits on the member that received it. It is proposed when another write enters that member's queue, or [`SPACING_MS`] after the previous batch of deferred renewals. At a low rate it is therefore proposed at once.
 //!
-//! A thread that awaits each of many renewals would fall to ten a second, and its leases would expire. It
-//! may use any number of streams and connections, so only its address tells it from a fleet: a renewal is
-//! deferrable only if that address has had no answer for a while. Clients behind one proxy gain nothing.
+//! Some renewals are never deferred: a stream's first renewal, a renewal on `/kv/`, and the renewal of a lease that has about a second left. The leader does not delay forwarded renewals either.
 //!
-//! That time is 400 ms in a cluster of three. A thread that goes round five or more addresses finds
-//! each quiet again, and can wait at every renewal. A longer time would cost fleets with short TTLs
-//! their shared commits.
+//! A client thread that renews many leases and awaits each response would slow down to ten renewals per second, and its leases would expire. It may use any number of streams and connections, so only its address distinguishes it from a fleet. A renewal is therefore deferrable only if its address is *quiet*, which means that it has had no renewal response for a while. Clients behind one proxy do not benefit from batching.
 //!
-//! Once it has left, a renewal overtakes the queued writes, and is accepted while the memory or the queue is full. Writes
-//! in flight delay it by about 100 ms on each hop. A member answers it after apply, so one that lags by more than a
-//! lease's TTL cannot keep that lease alive.
+//! That quiet period is 400 ms in a cluster of three. A thread that rotates through five or more addresses finds each of them quiet again, and can be delayed at every renewal. With a longer period, fleets with short TTLs would no longer share commits.
+//!
+//! Once proposed, a renewal overtakes the queued writes, and is accepted even while the memory or the queue is full. Writes in flight delay it by about 100 ms on each hop. A member responds only after applying the renewal, so a member that lags by more than a lease's TTL cannot keep that lease alive.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -25,29 +17,28 @@ use crate::service::call_id::CallId;
 
 /// The interval between two batches of deferred renewals, and so the longest wait.
 const SPACING_MS: u64 = 100;
-/// The number of waiting streams at which they leave. A larger batch would save little, and starts without a pause.
+/// The batch is proposed early once this many streams wait. A larger batch would save little, and its streams are all resumed without yielding.
 const MAX_WAITING: usize = 1_024;
 
-/// The streams whose renewals wait, and the addresses whose renewals may not.
+/// The streams whose renewals are deferred, and the addresses whose renewals must not be deferred.
 #[derive(Debug, Default)]
 pub(crate) struct DeferredRenewals {
-    /// A stream stays here until the next batch, even if it has ended or gone ahead.
+    /// The streams with deferred renewals. A stream stays in the set until the next batch, even if it has ended or has proposed its renewals earlier.
     waiting: BTreeSet<CallId>,
-    /// The time at which the waiting streams leave.
+    /// The time at which the next batch is proposed.
     due_ms: u64,
-    /// The streams of a batch are being continued, and must not wait again.
+    /// True while the streams of a batch are being resumed. Their renewals must not be deferred again.
     is_leaving: bool,
-    /// The time from which each recently answered address is quiet.
+    /// For each address that recently got a renewal response, the time from which its renewals may be deferred again.
     quiet_from_ms: BTreeMap<IpAddr, u64>,
-    /// The time at which the quiet addresses are next removed.
+    /// The time at which expired entries are next removed from `quiet_from_ms`.
     prune_at_ms: u64,
 }
 
 impl DeferredRenewals {
-    /// Notes that a renewal of `client` was answered, in a cluster of so many `members`.
+    /// Records that `client` got the response to a renewal, so that its next renewals are not deferred for a while.
     ///
-    /// A thread that goes round the members may wait once at each of the others before it returns. It must not
-    /// seem quiet then, or it would wait in every round. One further interval covers the commits of that round.
+    /// A client thread that rotates through the cluster's `members` may be delayed once at each other member before it returns here. The quiet period must outlast that, or the thread would be delayed in every round. One extra interval covers the commits of the round.
     pub(crate) fn answered(&mut self, client: IpAddr, members: usize, now_ms: u64) {
         let quiet_from_ms = now_ms + SPACING_MS * (members as u64 + 1);
         if now_ms >= self.prune_at_ms {
@@ -57,7 +48,7 @@ impl DeferredRenewals {
         self.quiet_from_ms.insert(client, quiet_from_ms);
     }
 
-    /// Lets a stream wait if its client is quiet. Returns false if its renewals must leave now.
+    /// Adds a stream to the next batch if its client has been quiet. Returns false if its renewals must be proposed now.
     pub(crate) fn defer(&mut self, id: CallId, client: IpAddr, now_ms: u64) -> bool {
         let is_quiet = self.quiet_from_ms.get(&client).is_none_or(|from_ms| now_ms >= *from_ms);
         if self.is_leaving || !is_quiet {
@@ -71,7 +62,7 @@ impl DeferredRenewals {
         self.waiting.contains(&id)
     }
 
-    /// Returns the time at which the waiting streams must leave, if there are any.
+    /// Returns the time at which the next batch must be proposed, if any stream is waiting.
     pub(crate) fn deadline_ms(&self) -> Option<u64> {
         match self.waiting.len() {
             0 => None,
@@ -87,6 +78,7 @@ impl DeferredRenewals {
     }
 
     pub(crate) fn end_batch(&mut self, now_ms: u64) {
+        debug_assert!(self.waiting.is_empty(), "no renewal is deferred during a batch");
         self.is_leaving = false;
         self.due_ms = now_ms + SPACING_MS;
     }

@@ -1,4 +1,4 @@
-//! The calls that are ready for a turn. Clients take turns, and so do the calls of each client.
+//! Queues the calls that are ready for a time slice. Clients are served round-robin, and the calls of one client in FIFO order.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
@@ -7,7 +7,7 @@ use crate::service::call_id::CallId;
 
 #[derive(Default)]
 pub(crate) struct Turns {
-    /// The keys of `calls`, the next one first.
+    /// The clients that have queued calls, in the order in which they will be served.
     clients: VecDeque<IpAddr>,
     calls: BTreeMap<IpAddr, VecDeque<CallId>>,
 }
@@ -22,6 +22,8 @@ impl Turns {
     }
 
     pub(crate) fn pop(&mut self) -> Option<CallId> {
+        debug_assert_eq!(self.clients.len(), self.calls.len(), "each client is queued once");
+
         let client = self.clients.pop_front()?;
         let calls = self.calls.get_mut(&client).expect("a listed client has calls");
         let call = calls.pop_front();

@@ -1,16 +1,13 @@
-//! Holds writes back until the replica admits them. Here a cancelled or expired one costs nothing.
+//! Queues writes until the replica admits them. A write that is cancelled or expires in this queue costs the cluster nothing.
 //!
 //! ```text
-//!   handler ──> waiting in its lane ── the replica has room ──> pending in the replica ──> answered
-//!                                  └── too late for its deadline ──> refused
+//!   handler ──> waiting in its lane ── the replica has capacity ──> pending in the replica ──> response
+//!                                  └── too late for its deadline ──> rejected
 //! ```
 //!
-//! Within a lane, clients get equal shares of the bytes, by self-clocked fair queueing (Golestani, 1994).
+//! Each kind of write has its own queue, called a *lane*. Within a lane, clients get equal shares of the bytes, by self-clocked fair queueing (Golestani, 1994).
 //!
-//! A write that would probably miss its deadline is refused. Otherwise an overloaded cluster would spend its
-//! capacity on writes whose clients have left. With commits of 100 ms, that is a write that has waited for 200 ms
-//! and has less than 200 ms left, or one that has waited for 50 ms and has less than 100 ms left. An election or
-//! a stall of the disks refuses no write early, because that queue may drain at once.
+//! A write that would probably miss its deadline is rejected. Otherwise an overloaded cluster would spend its capacity on writes whose clients have given up. The estimate uses *rounds*: the times from the admission of a write to its result. With rounds of 100 ms, a write is rejected if it has waited for 200 ms and has less than 200 ms left, or has waited for 50 ms and has less than 100 ms left. During an election or a disk stall no write is rejected early, because the queue may drain at once afterwards.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -18,16 +15,16 @@ use std::ops::{Index, IndexMut};
 
 use crate::replica::{Backpressure, WriteKind};
 
-/// Values up to this size have their own lane, so that they pass large ones.
+/// Puts up to this size have their own lane, so that they do not queue behind large puts.
 const SMALL_BYTES: usize = 2 << 10;
-/// The least duration that is assumed for a round. A shorter one says little about the next.
+/// The minimum time that is assumed for a commit round. A shorter measurement is a poor predictor of the next round.
 const MIN_ROUND_MS: u64 = 10;
-/// The rounds for which a queue counts as a burst. Values that each fill the window pass one in a round.
+/// A queue counts as a burst, rather than overload, until it has existed for this many commit rounds. Values that each fill the replication window commit only one per round.
 const BURST_ROUNDS: u64 = 4;
-/// A round was a stall or an election if it took this much longer than twice the usual time.
+/// A commit round that takes this much longer than twice the median is attributed to a disk stall or an election.
 const STALL_MS: u64 = 200;
 
-/// The writes that wait for each other. Each lane has its own share of the replica, so a blocked one delays no other.
+/// A class of writes that share a queue. Each lane has its own share of the replica's capacity, so a blocked lane does not delay the other lanes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Lane {
     Renewals,
@@ -58,7 +55,7 @@ impl Lane {
     }
 }
 
-/// The name and the size of a waiting or pending write.
+/// Identifies a waiting or pending write within its lane, and holds its size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Ticket {
     pub(crate) lane: Lane,
@@ -67,7 +64,7 @@ pub(crate) struct Ticket {
 }
 
 impl Ticket {
-    /// Returns a ticket with the same name and another size. Writes that are admitted together share a name.
+    /// Returns a ticket with the same number and another size. Writes that are admitted together share a number.
     pub(crate) fn with_bytes(self, bytes: usize) -> Ticket {
         Ticket { bytes, ..self }
     }
@@ -76,7 +73,7 @@ impl Ticket {
 /// The writes of all lanes.
 pub(crate) struct WriteQueue<T> {
     lanes: [LaneQueue<T>; Lane::COUNT],
-    /// The position of the lane that had the last turn.
+    /// The index of the lane that `next_lane` returned last.
     last_lane: usize,
 }
 
@@ -85,7 +82,7 @@ impl<T> WriteQueue<T> {
         WriteQueue { lanes: Lane::ALL.map(LaneQueue::new), last_lane: 0 }
     }
 
-    /// Returns each lane in turn.
+    /// Returns the next lane in round-robin order.
     pub(crate) fn next_lane(&mut self) -> Lane {
         self.last_lane = (self.last_lane + 1) % Lane::COUNT;
         Lane::ALL[self.last_lane]
@@ -111,30 +108,30 @@ impl<T> IndexMut<Lane> for WriteQueue<T> {
     }
 }
 
-/// The waiting writes of one lane, and the size of its pending ones.
+/// The queue of one lane: the writes that wait for admission, and the total size of those that are admitted and unfinished.
 pub(crate) struct LaneQueue<T> {
     lane: Lane,
-    /// The reason for which the replica last held this lane back.
+    /// The reason that the replica gave when it last declined to admit a write of this lane.
     pub(crate) reason: Backpressure,
     clients: BTreeMap<IpAddr, ClientWrites<T>>,
-    /// The same clients by their turn.
+    /// The clients that have waiting writes, sorted by their finish tags. The first client is served next.
     turns: BTreeSet<(u64, IpAddr)>,
-    /// The turn of the last admitted write.
+    /// The virtual time of fair queueing: the finish tag of the client that was selected last.
     turn: u64,
-    /// The last time at which a write found no other waiting.
+    /// The time at which the queue last went from empty to non-empty.
     formed_ms: u64,
     last_number: u64,
     pending_bytes: usize,
-    /// The pending write that measures the present round, and the time of its admission.
+    /// The pending write that is used to measure the current commit round, and the time of its admission.
     timed: Option<(Ticket, u64)>,
-    /// The last times from an admission to its answer, newest first. They do not overlap, so a stall lengthens one.
+    /// The durations of the last commit rounds (from admission to result), newest first. The measurements do not overlap, so one stall lengthens only one of them.
     rounds_ms: [u64; 3],
 }
 
 struct ClientWrites<T> {
-    /// The virtual time, in bytes, at which its oldest write is due.
+    /// The virtual time, in bytes, at which this client's oldest write is due.
     turn: u64,
-    /// By number. It is never empty.
+    /// The client's waiting writes, by ticket number. The map is never empty.
     writes: BTreeMap<u64, (Ticket, T)>,
 }
 
@@ -169,6 +166,8 @@ impl<T> LaneQueue<T> {
     }
 
     pub(crate) fn push(&mut self, client: IpAddr, ticket: Ticket, write: T, now_ms: u64) {
+        debug_assert_eq!(ticket.lane, self.lane, "a write waits in the lane of its ticket");
+
         if !self.has_waiting() {
             self.formed_ms = now_ms;
         }
@@ -181,8 +180,10 @@ impl<T> LaneQueue<T> {
         queue.writes.insert(ticket.number, (ticket, write));
     }
 
-    /// Returns the write whose turn it is. Its client keeps the turn until a write is [admitted](Self::admit).
+    /// Returns the next write in fair order without removing it, and advances the virtual time. Its client stays first until a write is [admitted](Self::admit).
     pub(crate) fn begin_turn(&mut self) -> Option<(IpAddr, Ticket, &T)> {
+        debug_assert_eq!(self.turns.len(), self.clients.len(), "each client has one finish tag");
+
         let (turn, client) = *self.turns.first()?;
         self.turn = turn;
 
@@ -201,7 +202,7 @@ impl<T> LaneQueue<T> {
         write
     }
 
-    /// Counts a write as pending, and ends its client's turn.
+    /// Counts a write as pending, and moves its client back in the fair order by the size of the write.
     pub(crate) fn admit(&mut self, client: IpAddr, ticket: Ticket, now_ms: u64) {
         self.pending_bytes += ticket.bytes;
         self.timed.get_or_insert((ticket, now_ms));
@@ -213,16 +214,17 @@ impl<T> LaneQueue<T> {
         }
     }
 
-    /// Notes that a pending write was applied, or has failed.
+    /// Records that a pending write was applied or has failed, and updates the measured commit time.
     pub(crate) fn finish(&mut self, ticket: Ticket, is_applied: bool, now_ms: u64) {
         assert!(ticket.bytes <= self.pending_bytes, "only an admitted write finishes");
         self.pending_bytes -= ticket.bytes;
+
         let Some((_, admitted_ms)) = self.timed.take_if(|(timed, _)| timed.number == ticket.number)
         else {
             return;
         };
 
-        // A quick refusal is no measure of a commit.
+        // A quick rejection says nothing about the duration of a commit, so a failure counts only if it was slow.
         let took_ms = now_ms.saturating_sub(admitted_ms);
         if is_applied || took_ms > self.round_ms() {
             self.rounds_ms.rotate_right(1);
@@ -230,15 +232,15 @@ impl<T> LaneQueue<T> {
         }
     }
 
-    /// Returns whether a write has waited in a standing queue, and would probably miss its deadline. The queue after
-    /// a stall or an election does not stand: it may drain at once.
+    /// Returns whether a write that has waited for `waited_ms` would probably not commit in the `left_ms` until its deadline.
+    ///
+    /// Returns false during and just after a disk stall or an election, because the queue may then drain at once.
     pub(crate) fn is_too_late(&self, waited_ms: u64, left_ms: u64, now_ms: u64) -> bool {
         let round_ms = self.round_ms();
         let present_ms = self.timed.map_or(0, |(_, since_ms)| now_ms.saturating_sub(since_ms));
         let commits_go_on = self.rounds_ms[0].max(present_ms) <= 2 * round_ms + STALL_MS;
 
-        // A burst of large values can wait for some rounds, and each of them then needs one more. Only an older queue
-        // shows overload, under which a write with little time to spare would often be late.
+        // A burst of large values can queue for a few rounds, and each write then needs one more round. An older queue indicates overload. A write with little time to spare would then often be late, so two rounds must be left.
         let queue_ms = if self.has_waiting() { now_ms.saturating_sub(self.formed_ms) } else { 0 };
         let needed_rounds = if waited_ms.max(queue_ms) >= BURST_ROUNDS * round_ms { 2 } else { 1 };
         commits_go_on && waited_ms >= round_ms / 2 && left_ms < needed_rounds * round_ms

@@ -1,6 +1,6 @@
 //! Signs and verifies JSON Web Tokens with the claims of etcd, so that other programs can issue them.
 //!
-//! A token names a user, and the revision of the users and roles at the login. `guard.rs` judges it.
+//! A token names a user, and the revision of the users and roles at the time of the login. `guard.rs` decides whether that revision is recent enough for a call.
 
 use std::fmt;
 
@@ -9,26 +9,26 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::NameHash;
 
-/// The keys of a server.
+/// The keys and settings with which a server signs and verifies JWTs.
 pub struct Jwt {
     algorithm: Algorithm,
-    /// `None` if only others issue tokens.
+    /// The private key. `None` if this server only verifies tokens that other programs issue.
     signing: Option<EncodingKey>,
     verifying: DecodingKey,
     validation: Validation,
     ttl_s: u64,
 }
 
-/// The claims of a token whose signature is right.
+/// The claims of a JWT whose signature has been verified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Bearer {
     pub(in crate::service) name: NameHash,
     pub(in crate::service) revision: u64,
-    /// The Unix times between which it is valid.
+    /// The start and the end of the token's validity, in Unix seconds.
     valid_s: (u64, u64),
 }
 
-/// JSON has one type of number.
+/// The JSON payload of a token. JSON has only one number type, so `N` is `u64` when signing and `f64` when verifying.
 #[derive(Deserialize, Serialize)]
 struct Payload<N> {
     username: String,
@@ -39,22 +39,24 @@ struct Payload<N> {
 }
 
 impl Jwt {
-    /// Returns keys whose tokens live for `ttl_s`.
+    /// Creates the keys. Tokens that are signed with them expire after `ttl_s` seconds.
     ///
     /// # Errors
-    /// When `signing` cannot sign, or is no pair with `verifying`.
+    /// When `signing` cannot sign, or does not form a key pair with `verifying`.
     pub fn new(
         algorithm: Algorithm,
         signing: Option<EncodingKey>,
         verifying: DecodingKey,
         ttl_s: u64,
     ) -> Result<Jwt, String> {
-        // The service has the clock.
+        // The library must not check the expiry, because it would read the system clock. The service checks it with its own time.
         let mut validation = Validation::new(algorithm);
         validation.required_spec_claims.clear();
         validation.validate_exp = false;
         validation.validate_aud = false;
         let jwt = Jwt { algorithm, signing, verifying, validation, ttl_s };
+
+        // Sign and verify a test token, so that mismatched keys fail at startup.
         match jwt.signing.is_some().then(|| jwt.sign("", 1, 0)).transpose()? {
             Some(token) if jwt.read(token.as_bytes()).is_none() => {
                 Err("the public key does not belong to the private key".to_owned())
@@ -63,7 +65,7 @@ impl Jwt {
         }
     }
 
-    /// Returns the claims of a token, if its signature is right.
+    /// Verifies the signature of a token and returns its claims. Does not check the expiry.
     #[must_use]
     pub fn read(&self, token: &[u8]) -> Option<Bearer> {
         let token =
@@ -73,7 +75,7 @@ impl Jwt {
         Some(Bearer { name: NameHash::of(&username), revision: revision as u64, valid_s })
     }
 
-    /// Returns a token. This may take milliseconds.
+    /// Signs a token for the user `name`. This may take milliseconds.
     pub(in crate::service) fn sign(
         &self,
         name: &str,
@@ -90,7 +92,7 @@ impl Jwt {
 }
 
 impl Bearer {
-    /// Returns whether the token has begun and not expired.
+    /// Returns whether `unix_ms` lies within the token's period of validity.
     pub(in crate::service) fn is_valid_at(self, unix_ms: u64) -> bool {
         (self.valid_s.0..self.valid_s.1).contains(&(unix_ms / 1000))
     }

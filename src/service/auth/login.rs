@@ -1,8 +1,6 @@
-//! The name and password of `Authorization: Basic` (RFC 7617).
+//! Parses the name and password of `Authorization: Basic` (RFC 7617), and caches the result of their check.
 //!
-//! The calls of a connection with one header share a [`Login`]. The first queues for the check of its
-//! password, and the service notes the result there. So later calls wait for no other client's login,
-//! and need no token that could expire.
+//! The calls of a connection that send the same header share a [`Login`]. The first call queues for the password check, and the service stores the result in that value. So later calls do not queue behind the logins of other clients, and need no token that could expire.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,10 +12,10 @@ use super::password::significant;
 use crate::store::Auth;
 use crate::types::UserId;
 
-/// More than the name of any user.
+/// The colon must appear within this many bytes. No user has a name this long.
 const MAX_NAME_BYTES: usize = 1 << 10;
 
-/// A password that a connection has sent. It equals only itself, because another may be unchecked.
+/// A name and password that a connection has sent. Values are compared by identity, because another value with the same text may not have been verified.
 pub struct Login {
     pub(in crate::service) name: String,
     pub(in crate::service) password: Box<[u8]>,
@@ -26,7 +24,7 @@ pub struct Login {
 }
 
 impl Login {
-    /// Parses the text after `Basic`.
+    /// Parses the base64 text that follows `Basic` in the header.
     #[must_use]
     pub fn parse(encoded: &[u8]) -> Option<Login> {
         let text = BASE64.decode(encoded.trim_ascii()).ok()?;
@@ -44,7 +42,7 @@ impl Login {
         self.proven.load(Ordering::Relaxed) != UserId::NOBODY.0
     }
 
-    /// Returns the user whose present password this is known to be. A new password changes the id.
+    /// Returns the user if the password was verified and is still that user's password. Changing a password gives the user a new id, which invalidates the cached result.
     pub(in crate::service) fn user(&self, auth: &Auth) -> Option<UserId> {
         let id = UserId(self.proven.load(Ordering::Relaxed));
         (auth.name_of(id) == Some(&self.name)).then_some(id)

@@ -14,12 +14,12 @@ use bytes::Bytes;
 use super::jwt::Jwt;
 use crate::store::AuthError;
 
-/// bcrypt ignores the bytes of a password after these.
+/// bcrypt uses only this many bytes of a password, and ignores the rest.
 pub(crate) const MAX_PASSWORD_BYTES: usize = 72;
 /// The length of a bcrypt hash.
 const HASH_BYTES: usize = 60;
 
-/// Work that needs much time, or randomness.
+/// Authentication work that runs on another thread, because it is slow or needs secret randomness.
 pub struct Job(pub(in crate::service) Box<Task>);
 
 pub(crate) enum Task {
@@ -31,27 +31,28 @@ pub(crate) enum Task {
 
 /// The result of a [`Job`].
 pub struct JobResult {
-    /// The hash that was made or compared.
+    /// The bcrypt hash that the job created, or compared a password with.
     pub(in crate::service) hash: Bytes,
-    /// True if the job has compared a password with `hash`. One call may do that for its login, and then make a hash.
+    /// True if the job compared a password with `hash`. A call may run one job to verify its login and another to hash a new password, and must not confuse their results.
     pub(in crate::service) is_comparison: bool,
     /// True if the password matches the hash.
     pub(in crate::service) matches: bool,
-    /// A new key for tokens. Every job makes one.
+    /// A new random key for signing tokens. Every job returns one, whatever its task.
     pub(in crate::service) key: Bytes,
-    /// The JWT that was to be signed.
+    /// The signed JWT or the signing error, if the task was to sign one.
     pub(in crate::service) token: Option<Result<String, String>>,
 }
 
 impl Job {
-    /// Does the work. `random` must be secret, and new for each job.
+    /// Runs the job. `random` must be secret, and new for each job.
     ///
     /// # Panics
-    /// When the cost in the limits is not from 4 to 31.
+    /// When the bcrypt cost of a hashing task is not between 4 and 31.
     #[must_use]
     pub fn run(self, random: [u8; 48]) -> JobResult {
         let (salt, key) = random.split_first_chunk().expect("16 of 48 bytes");
         let is_comparison = matches!(*self.0, Task::Verify { .. });
+
         let mut token = None;
         let (hash, matches) = match *self.0 {
             Task::Hash { password, cost } => {
@@ -69,6 +70,7 @@ impl Job {
                 (Bytes::new(), false)
             }
         };
+
         JobResult { hash, is_comparison, matches, key: Bytes::copy_from_slice(key), token }
     }
 }

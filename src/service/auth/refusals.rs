@@ -1,10 +1,8 @@
-//! Remembers the logins that bcrypt has refused.
+//! Caches the combinations of name and password that have failed the bcrypt check.
 //!
-//! After a change of a password, programs retry the old one. A thread hashes only about ten passwords
-//! a second, so a hundred such programs would block all other logins. Unknown names are remembered
-//! like known ones, or the time of a second answer would tell them apart.
+//! After a password changes, programs keep retrying the old one. A thread hashes only about ten passwords per second, so a hundred such programs would block all other logins. Unknown names are cached like known names, because otherwise the response time of a second attempt would reveal which users exist.
 //!
-//! A remembered password is not hashed again, but it still waits its turn. A quick answer would confirm guesses.
+//! A cached password is not hashed again, but its call still waits in the queue for password checks. A quick response would let an attacker confirm guesses.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -12,10 +10,10 @@ use aws_lc_rs::hmac::{self, HMAC_SHA256};
 
 use crate::store::{Auth, MAX_NAME_BYTES, ROOT};
 
-/// The most refusals that a member remembers. Each has cost a hash, so guesses displace them slowly.
+/// The maximum number of failed logins that a member caches. Each new entry costs a bcrypt hash, so guessing evicts entries only slowly.
 const MAX_REFUSALS: usize = 8 << 10;
 
-/// A digest of a name, a password, and the stored state that decides about them.
+/// A digest of a login attempt: the name, the password, and the stored hash that the password is compared with.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Attempt([u8; 16]);
 
@@ -23,10 +21,10 @@ impl Attempt {
     /// Returns a digest that changes when the user is added, is deleted, or gets a new password.
     pub(crate) fn new(name: &str, password: &[u8], auth: &Auth) -> Attempt {
         let hash_of = |name| auth.user(name).map_or(&[][..], |user| &user.password);
-        // A longer name is no user's, and can have megabytes.
+        // The name in a request can have megabytes. No user has a name above the limit, so the rest need not be hashed.
         let bounded_name = &name.as_bytes()[..name.len().min(MAX_NAME_BYTES + 1)];
 
-        // Root's hash is the salt, since an unknown name has none of its own.
+        // Root's password hash serves as the salt, because an unknown name has no hash of its own.
         let mut digest = hmac::Context::with_key(&hmac::Key::new(HMAC_SHA256, hash_of(ROOT)));
         for part in [bounded_name, hash_of(name), password] {
             digest.update(&part.len().to_le_bytes());
@@ -36,7 +34,7 @@ impl Attempt {
     }
 }
 
-/// The most recently refused attempts.
+/// The most recent failed login attempts. The oldest is evicted first.
 #[derive(Default)]
 pub(crate) struct Refusals {
     attempts: BTreeSet<Attempt>,

@@ -1,4 +1,4 @@
-//! Issues and verifies tokens.
+//! Issues and verifies simple tokens, which are the default alternative to JWTs.
 //!
 //! ```text
 //!   +------+---------+--------+----------------------------+
@@ -7,12 +7,11 @@
 //!     u64      u64      u64             16 bytes
 //! ```
 //!
-//! The key is in the replicated state, so every member accepts a token, and a login writes nothing.
-//! The version is that of the users and roles at the login: a member with an older one catches up
-//! first. A member remembers the tokens that it has verified, and each use extends their life on
-//! that member. Clients that log in only once rely on this, because etcd does the same.
+//! The HMAC key is part of the replicated state, so every member accepts a token, and a login writes nothing. `version` is the version of the users and roles at the login. A member with an older version catches up before it checks the token.
 //!
-//! Backups omit the key. A token names its user with one password, so a new password ends it.
+//! A member caches the tokens that it has verified, and each use extends a token's life on that member. etcd does the same, and clients that log in only once rely on it.
+//!
+//! Backups omit the key. A user's id changes with the password, so a new password invalidates the user's tokens.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -28,21 +27,21 @@ use super::refusals::Refusals;
 use crate::store::{Auth, AuthError};
 use crate::types::{NameHash, UserId};
 
-/// The most tokens that a member remembers, and the most passwords.
+/// The maximum number of verified tokens that a member caches. The same limit applies to passwords.
 const MAX_REMEMBERED: usize = 128 << 10;
 
 /// The proof of a caller's identity. The calls of a connection share it, which keeps their state small.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Credential {
-    /// The caller has none.
+    /// The caller sent no credential.
     None,
     /// A token, which is not verified yet.
     Token(Arc<Token>),
-    /// A JWT whose signature is right.
+    /// A JWT whose signature has been verified.
     Jwt(Arc<Bearer>),
     /// A name and a password.
     Password(Arc<Login>),
-    /// A text that is no token.
+    /// The header is neither a simple token nor a valid JWT.
     Malformed,
     /// The common name of a verified certificate.
     Name(Arc<NameHash>),
@@ -61,10 +60,11 @@ pub struct Token {
 struct Claims {
     user: u64,
     version: u64,
-    /// In Unix time.
+    /// The expiry, in Unix milliseconds.
     expires_ms: u64,
 }
 
+/// The first 16 bytes of an HMAC-SHA-256.
 #[derive(Clone, Copy)]
 struct Mac([u8; 16]);
 
@@ -73,10 +73,9 @@ pub(crate) struct Tokens {
     ttl_ms: u64,
     /// The Unix time at which `now_ms` was 0.
     pub(crate) epoch_ms: u64,
-    /// Each with the time of its last use.
+    /// The verified tokens, each with its MAC and the time of its last use.
     verified: BTreeMap<Claims, (Mac, u64)>,
-    /// etcd's clients log in for each stream. These spare them bcrypt. Each is keyed by the user's salted
-    /// hash, because a restored cluster may have no key for tokens.
+    /// A MAC of each user's verified password. etcd's clients log in for each stream, and this cache saves them the bcrypt check. The MAC key is the user's salted hash, because a restored cluster may have no token key.
     passwords: BTreeMap<UserId, Mac>,
     pub(crate) refusals: Refusals,
 }
@@ -92,6 +91,7 @@ impl Credential {
                 .and_then(|jwt| jwt.read(text))
                 .map_or(Credential::Malformed, |bearer| Credential::Jwt(bearer.into()));
         };
+
         let number = |at: usize| u64::from_le_bytes(*bytes[at..].first_chunk().expect("inside"));
         Credential::Token(Arc::new(Token {
             claims: Claims { user: number(0), version: number(8), expires_ms: number(16) },
@@ -99,7 +99,7 @@ impl Credential {
         }))
     }
 
-    /// Returns whether this is a token from a member that knows later changes than `auth` has.
+    /// Returns whether this token was issued at a later version of the users and roles than `auth` has. This member must then catch up before it checks the token.
     pub(in crate::service) fn is_newer_than(&self, auth: &Auth) -> bool {
         matches!(self, Credential::Token(token) if token.claims.version > auth.version())
             || matches!(self, Credential::Jwt(bearer) if bearer.revision > auth.revision())
@@ -132,7 +132,7 @@ impl Mac {
         Mac(*tag.as_ref().first_chunk().expect("32 bytes"))
     }
 
-    /// Compares in a time that does not depend on the bytes.
+    /// Compares two MACs in constant time.
     fn matches(self, other: Mac) -> bool {
         u128::from_le_bytes(self.0) ^ u128::from_le_bytes(other.0) == 0
     }
@@ -149,7 +149,7 @@ impl Tokens {
         }
     }
 
-    /// Returns a new token, or `None` if the cluster has no key.
+    /// Returns a new token for `user`, or `None` if the cluster has no token key yet.
     pub(crate) fn issue(&self, auth: &Auth, user: UserId, now_ms: u64) -> Option<String> {
         let expires_ms = (self.epoch_ms + now_ms).saturating_add(self.ttl_ms);
         let mut bytes = Claims { user: user.0, version: auth.version(), expires_ms }.encode();
@@ -157,8 +157,9 @@ impl Tokens {
         Some(BASE64.encode(bytes))
     }
 
-    /// Returns the user of a token, who may be deleted. The token of a call that `was_valid` does
-    /// not expire.
+    /// Verifies a token and returns its user, who may have been deleted since.
+    ///
+    /// `was_valid` is true if the same call has passed this check before. The expiry is then ignored, so that a token does not expire during a call.
     pub(crate) fn verify(
         &mut self,
         &Token { claims, mac }: &Token,
@@ -168,6 +169,8 @@ impl Tokens {
     ) -> Result<UserId, AuthError> {
         let key = auth.token_key().filter(|(_, since)| *since <= claims.version);
         let (key, _) = key.ok_or(AuthError::InvalidAuthToken)?;
+
+        // Each use of a cached token extends its life, even beyond the expiry in its claims.
         if let Some((known, used_ms)) = self.verified.get_mut(&claims)
             && known.matches(mac)
             && now_ms.saturating_sub(*used_ms) < self.ttl_ms
@@ -175,10 +178,12 @@ impl Tokens {
             *used_ms = now_ms;
             return Ok(UserId(claims.user));
         }
+
         let is_fresh = self.epoch_ms + now_ms < claims.expires_ms;
         if !(is_fresh || was_valid) || !Mac::new(key, &claims.encode()).matches(mac) {
             return Err(AuthError::InvalidAuthToken);
         }
+
         if is_fresh {
             self.make_room();
             self.verified.insert(claims, (mac, now_ms));
@@ -192,7 +197,7 @@ impl Tokens {
         self.passwords.get(&user).is_some_and(|known| known.matches(given))
     }
 
-    /// Notes that the password is the user's.
+    /// Caches a password that bcrypt has verified for `user`.
     pub(crate) fn remember_password(&mut self, user: UserId, hash: &[u8], password: &[u8]) {
         if self.passwords.len() >= MAX_REMEMBERED {
             self.passwords.pop_first();
@@ -200,7 +205,7 @@ impl Tokens {
         self.passwords.insert(user, Mac::new(hash, password));
     }
 
-    /// Forgets the half of the tokens that was used least recently, if there are too many.
+    /// Evicts the least recently used half of the tokens if the cache is full.
     fn make_room(&mut self) {
         if self.verified.len() >= MAX_REMEMBERED {
             let mut times: Vec<u64> = self.verified.values().map(|(_, used_ms)| *used_ms).collect();

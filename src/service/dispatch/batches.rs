@@ -1,8 +1,6 @@
-//! Admits a worker's batch of gets by the checks of its first one (`shards/gets.rs`).
+//! Admits a worker's batch of gets by running the checks of only its first get (`shards/gets.rs`).
 //!
-//! Only the first get opens a call, and asks for a read index. If anything is unusual, the others become
-//! ordinary calls in the same state, so each rule for failures, refusals and records stands once. They still share
-//! that read index, so a cancellation costs its neighbours no round trip.
+//! Only the first get opens a call and requests a read index. If anything unusual happens, the other gets become ordinary calls in the same state, so the rules for failures, rejections and records are implemented only once. These calls still share the read index, so cancelling one get costs the other gets no extra round trip.
 
 use std::collections::BTreeMap;
 use std::ops::RangeBounds;
@@ -20,9 +18,9 @@ use crate::store::Readable;
 /// The batches that wait for a read index, by the id of their first get.
 #[derive(Default)]
 pub(super) struct Batches {
-    /// The call of the first get is open for as long as its batch is here.
+    /// The batches in which only the first get has a call. That call stays open for as long as its batch is in this map.
     whole: BTreeMap<CallId, Gets>,
-    /// The further gets of the batches that have become ordinary calls.
+    /// For each batch that was split into ordinary calls, the ids of all its gets but the first.
     opened: BTreeMap<CallId, Vec<CallId>>,
 }
 
@@ -33,6 +31,7 @@ impl Batches {
 }
 
 impl Service {
+    /// Handles a batch of gets from a worker: looks it up at once, waits for a read index, or splits it into ordinary calls.
     pub(super) fn open_batch(&mut self, batch: Gets, now_ms: u64) {
         let id = batch.first.id;
         let envelope = &batch.first.envelope;
@@ -57,8 +56,7 @@ impl Service {
         self.run(id, false, now_ms);
     }
 
-    /// Continues the batch of a read that has got its read index, if it has one. Returns the number of gets
-    /// that need no call.
+    /// Continues the batch whose first get is `id`, if there is one, now that its read index is reached. Returns the number of gets that are served without a call.
     pub(super) fn serve_batch(&mut self, id: CallId, now_ms: u64) -> usize {
         let Some(batch) = self.batches.whole.remove(&id) else { return 0 };
         self.calls.open(id).progress.has_read_index = true;
@@ -75,7 +73,7 @@ impl Service {
         }
     }
 
-    /// Returns the calls of an answer of the replica, with those of their batches.
+    /// Returns `calls`, for which the replica has a result, together with the other gets of their batches. Opens a call for each of those gets.
     pub(super) fn with_batches(&mut self, mut calls: Vec<CallId>) -> Vec<CallId> {
         let mut further = Vec::new();
         for id in &calls {
@@ -88,13 +86,13 @@ impl Service {
         calls
     }
 
-    /// Turns the batches whose first gets have these ids into calls, so that each can end on its own.
+    /// Splits the batches whose first gets have these ids into ordinary calls, so that each get can end on its own.
     pub(super) fn unbatch(&mut self, ids: impl RangeBounds<CallId>) {
         let batches: Vec<_> = self.batches.whole.extract_if(ids, |_, _| true).collect();
         batches.into_iter().for_each(|(_, batch)| self.open_waiting(batch));
     }
 
-    /// Makes sure that a get which is about to be closed is in no batch.
+    /// Splits the batch that contains `id`, so that this get can be closed. If `id` has no call, its batch is unknown, so all batches of its executor are split.
     pub(super) fn unbatch_for(&mut self, id: CallId) {
         match self.calls.get(id) {
             Some(_) => self.unbatch(id..=id),
@@ -102,13 +100,13 @@ impl Service {
         }
     }
 
-    /// Opens calls for the gets that a worker could not answer.
+    /// Opens ordinary calls for the gets that a worker could not complete.
     pub(super) fn reopen(&mut self, group: Group, now_ms: u64) {
         for Get { id, envelope, .. } in group.gets {
             let mut call = Call::new(envelope, &self.shared.limits, group.opened_ms);
             call.progress.has_read_index = group.has_read_index;
 
-            // The time so far counts as a wait for the quorum.
+            // With this wait, the time so far is recorded as time spent waiting for the quorum.
             call.wait = Wait::Sleep;
             self.calls.insert(id, call);
             self.run(id, false, now_ms);
@@ -119,7 +117,7 @@ impl Service {
         gets.for_each(|get| self.open(get.id, get.envelope, now_ms));
     }
 
-    /// Opens calls that wait for the read index of the first get, and have done so for as long.
+    /// Opens a call for each get of the batch but the first. These calls share the first get's read index and waiting time.
     fn open_waiting(&mut self, batch: Gets) {
         let mut ids = Vec::new();
         for Get { id, envelope, .. } in batch.rest.into_iter().flat_map(|(_, gets)| gets) {
@@ -130,7 +128,7 @@ impl Service {
         self.batches.opened.insert(batch.first.id, ids);
     }
 
-    /// Runs the checks of a get up to the look-up of its key, and returns the keys that its caller may read.
+    /// Runs all checks of a batch's first get that precede the look-up of its key. Returns the key ranges that the caller may read.
     fn admit_first(&mut self, id: CallId, now_ms: u64) -> Handled<Readable> {
         let Call { envelope, progress, .. } = self.calls.open(id);
         let Service { replica, watchers, shared, .. } = self;
@@ -141,7 +139,7 @@ impl Service {
         Ok(cx.rights()?.readable())
     }
 
-    /// Returns whether `top` or the log of slow calls must see each get.
+    /// Returns whether each get needs its own record, for `mokv top` or for the log of slow calls.
     fn is_recorded(&mut self, batch: &Gets, now_ms: u64) -> bool {
         let first = self.calls.open(batch.first.id);
         self.recorder.end_wait(first, now_ms);
@@ -150,7 +148,7 @@ impl Service {
         self.recorder.is_counting() || is_slow(longest, &self.shared.limits)
     }
 
-    /// Has the further gets looked up in the present state of the store. Returns their number.
+    /// Passes all gets but the first to the owners of their keys, to be looked up in the current state of the store. Returns their number.
     fn pass_on(&mut self, batch: Gets, readable: &Readable, now_ms: u64) -> usize {
         let first = self.calls.open(batch.first.id);
         let opened_ms = first.opened_ms;
@@ -159,6 +157,7 @@ impl Service {
 
         let mut count = 0;
         for (owner, gets) in batch.rest {
+            debug_assert!(!gets.is_empty(), "a batch lists only the owners that have gets");
             count += gets.len();
             let group =
                 Group { gets, header, readable: readable.clone(), opened_ms, has_read_index };

@@ -1,7 +1,6 @@
-//! Ends the calls that their clients must continue at another member.
+//! Ends calls that their clients must continue on another member, for example during a shutdown.
 //!
-//! A stream of watches may have last responses to send (`handlers/watch/parting.rs`). It gets a short time for them, so
-//! that a client which does not read delays neither a shutdown nor its own move.
+//! A watch stream may first have to send final responses (`handlers/watch/parting.rs`). It gets a short grace period for them, so that a client that does not read delays neither the shutdown nor its own failover.
 
 use std::collections::BTreeMap;
 
@@ -16,9 +15,9 @@ const GRACE_MS: u64 = 1_000;
 /// The streams that are sending their last responses.
 #[derive(Default)]
 pub(super) struct Dismissals {
-    /// The error with which each ends.
+    /// The error with which each draining stream will end.
     causes: BTreeMap<CallId, Error>,
-    /// The end of their time. One cause dismisses all streams at about the same moment, so they share it.
+    /// The end of the grace period. All streams share it, because one cause drains them all at about the same time.
     ends_ms: u64,
 }
 
@@ -55,7 +54,7 @@ impl Service {
         self.wake(id, Wait::Idle, now_ms);
     }
 
-    /// Ends the dismissed streams whose time is over.
+    /// Ends the streams that are still draining when the grace period is over.
     pub(super) fn end_dismissed(&mut self, now_ms: u64) {
         if now_ms < self.dismissals.deadline_ms() {
             return;

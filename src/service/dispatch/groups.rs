@@ -1,18 +1,14 @@
-//! Admits a worker's group of writes (`shards/writes.rs`) without a call for each.
+//! Admits a worker's group of writes (`shards/writes.rs`) without opening a call for each write.
 //!
 //! ```text
-//!   group ── checks ──> waits in its lane ── a part in each turn ──> replica ── results ──> worker
+//!   group ── checks ──> waits in its lane ── one part at a time ──> replica ── results ──> worker
 //!              │               │                                       │
 //!              └───────────────┴──── anything unusual ─────────────────┴──> ordinary calls
 //! ```
 //!
-//! This module decides only that nothing is unusual. At a refusal, a failure, a cancellation, a near deadline, a large
-//! response or a call that must be recorded, the writes become ordinary calls in the state that they have reached.
-//! So each of those rules stands once. A waiting write keeps its place in the lane. One that is in the replica
-//! becomes a call that awaits its commit, and only that call's retries submit it again.
+//! This module handles only the fast path. The writes become ordinary calls, in the state that they have reached, at a rejection, a failure, a cancellation, a near deadline, a large response or a call that must be recorded. So the rules for those cases are implemented only once. A waiting write keeps its position in the lane. A write that is already in the replica becomes a call that awaits its commit, and is submitted again only if that call retries.
 //!
-//! The *model* is the call that the first write would have. It is in no slot. It has the caller's checks and the
-//! times of the waits, from which the calls of all writes are made if they are needed.
+//! The *template* is the call that the group's first write would have. It is not in the table of open calls. It holds the result of the caller's checks and the waiting times, which are copied if the writes become ordinary calls.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -35,50 +31,53 @@ use crate::service::slots::Slots;
 use crate::store::{Applied, Effect, PREFETCH_KEYS};
 use crate::types::{UserId, response_bytes};
 
-/// The size at which a part ends. The next one needs another turn of its client, and another check of the memory.
+/// The maximum size of the part of a group that is proposed at once. Before the next part, other clients are served and the memory is checked again.
 const MAX_PART_BYTES: usize = 16 << 10;
 
-/// The writes that have no call.
+/// The writes that are handled in groups, and therefore have no call of their own.
 #[derive(Default)]
 pub(super) struct Groups {
-    /// The groups in the lanes, by the id of their last write.
+    /// The groups that wait for admission. The id of a group is that of its last write.
     waiting: BTreeMap<CallId, Waiting>,
-    /// The size of their commands.
+    /// The total size of the commands in the waiting groups.
     waiting_bytes: usize,
-    /// The id of the group of each waiting write, and the write's own place in the lane.
+    /// For each waiting write, the id of its group and its own ticket. The ticket keeps its position in the lane if it becomes an ordinary call.
     places: Slots<(CallId, Ticket)>,
     proposed: Slots<Proposed>,
     /// The results that are not sent yet, by worker.
     results: Vec<Vec<WriteResult>>,
 }
 
-/// A group that has passed its checks.
+/// A group whose caller and permissions have been checked, with the template for its calls.
 struct Checked {
     group: Box<WriteGroup>,
     model: Call,
 }
 
-/// A group in its lane.
+/// A group that waits in its lane for admission.
 struct Waiting {
     checked: Box<Checked>,
-    /// Its place, which is just before those of its writes.
+    /// The group's position in the lane, just before the positions of its writes.
     ticket: Ticket,
-    /// The time at which the first of its writes may have to give up.
+    /// The earliest time at which one of the group's writes may time out.
     timer_ms: u64,
 }
 
-/// A write that is in the replica.
+/// A grouped write that was passed to the replica and waits for its commit.
 struct Proposed {
-    /// The model of the writes that were admitted together.
+    /// The template call that is shared by the writes that were admitted together.
     part: Rc<RefCell<Call>>,
     envelope: Arc<Envelope>,
     ticket: Ticket,
     permits: Permits,
 }
 
-/// From the worker to the replica.
+/// Admission: passes the writes of a worker to the replica.
 impl Service {
+    /// Handles a group from a worker: proposes as much as the replica admits, and queues the rest or turns it into ordinary calls.
     pub(super) fn open_group(&mut self, group: Box<WriteGroup>, now_ms: u64) {
+        debug_assert!(group.writes.len() >= 2, "a worker sends a lone write as an ordinary call");
+
         let model = Call::new(Arc::clone(&group.writes[0].envelope), &self.shared.limits, now_ms);
         let mut checked = Checked { group, model };
         let lane = checked.group.lane;
@@ -91,17 +90,18 @@ impl Service {
             }
         }
 
-        // No budget counts the encoded copy of a request, so only a few may wait.
+        // A group holds an encoded copy of its requests that no budget counts, so the total size of waiting groups is limited.
         let waiting_bytes = self.groups.waiting_bytes + checked.group.len_bytes();
         if is_usual && waiting_bytes <= self.shared.limits.waiting_group_bytes {
             return self.queue_group(Box::new(checked), now_ms);
         }
+
         for write in checked.group.writes {
             self.open(write.id, write.envelope, now_ms);
         }
     }
 
-    /// Admits the next part of a waiting group, whose turn has come.
+    /// Admits the next part of a waiting group that has reached the front of its lane.
     pub(super) fn continue_group(&mut self, id: CallId, now_ms: u64) {
         let mut waiting = self.groups.waiting.remove(&id).expect("a queued group waits");
         let model = &mut waiting.checked.model;
@@ -116,7 +116,7 @@ impl Service {
         }
     }
 
-    /// Returns whether each write would pass the checks before its handler, and needs no record.
+    /// Returns whether the group can take the fast path: every write passes the checks that precede its handler, and none needs a record.
     fn check_group(&mut self, Checked { group, model }: &mut Checked, now_ms: u64) -> bool {
         let Envelope { head, request, .. } = &*model.envelope;
         if self.shared.limits.audits
@@ -131,24 +131,27 @@ impl Service {
             return false;
         }
 
-        // A member that has not caught up passes some writes without knowing the users.
+        // A member that has not caught up lets some writes through without checking them. Such writes must become ordinary calls.
         let is_sure = cx.progress.caller.checked.is_some();
         let requests = group.writes.iter().map(|write| &write.envelope.request);
         is_sure && cx.rights().is_ok_and(|rights| guard::permits_all(requests, rights))
     }
 
+    /// Puts a group into its lane, with a timer for the earliest deadline of its writes.
     fn queue_group(&mut self, mut checked: Box<Checked>, now_ms: u64) {
         let Checked { group, model } = &mut *checked;
         self.recorder.end_wait(model, now_ms);
         model.wait = Wait::Admission;
 
         let id = group.writes.back().expect("a write is left").id;
+        debug_assert!(!self.groups.waiting.contains_key(&id), "a group is queued only once");
         let queue = &mut self.writes[group.lane];
         let ticket = queue.ticket(group.writes[0].len_bytes);
         queue.push(model.progress.client, ticket, Queued::Group(id), now_ms);
         for write in &group.writes {
             self.groups.places.insert(write.id, (id, queue.ticket(write.len_bytes)));
         }
+
         self.pending_writes += group.writes.len();
         self.groups.waiting_bytes += group.len_bytes();
 
@@ -158,8 +161,7 @@ impl Service {
         self.groups.waiting.insert(id, Waiting { checked, ticket, timer_ms });
     }
 
-    /// Passes on the first writes of a group, as far as the lane has room. Returns false if there are none that
-    /// need no call.
+    /// Proposes as many of a group's first writes as the lane has capacity for. Returns false if no write could be proposed, and the rest must become ordinary calls.
     fn propose_part(&mut self, Checked { group, model }: &mut Checked, now_ms: u64) -> bool {
         let lane = group.lane;
         if !self.replica.takes_any_write(now_ms)
@@ -204,7 +206,7 @@ impl Service {
         true
     }
 
-    /// Returns the model of a part that is proposed now.
+    /// Returns the template call for a part of a group that is being proposed.
     fn begin_commit(&self, model: &mut Call, request_ms: u32, now_ms: u64) -> Call {
         self.recorder.end_wait(model, now_ms);
 
@@ -215,8 +217,7 @@ impl Service {
         part
     }
 
-    /// Returns the budgets for the next write of a group, unless there is none, or it would have to wait for them.
-    /// `position` is its number in the part.
+    /// Reserves the budgets for the next write of a group. Returns `None` if no write is left, or if it would have to wait for a budget. `position` is the index of the write in the current part.
     fn reserve_for_next(
         &mut self,
         group: &WriteGroup,
@@ -249,10 +250,9 @@ impl Service {
     }
 }
 
-/// From the replica to the worker.
+/// Completion: passes the results of the replica back to the workers.
 impl Service {
-    /// Keeps the result of a grouped write for its worker. Returns the result of any other write, which then
-    /// has a call.
+    /// Keeps the result of a grouped write to send it to its worker, and returns `None`. If the write is not grouped or cannot stay on the fast path, returns the result for its ordinary call.
     pub(super) fn keep_for_worker(
         &mut self,
         id: CallId,
@@ -286,7 +286,7 @@ impl Service {
 
         self.groups.results.resize_with(self.layout.executors, Vec::new);
         let results = &mut self.groups.results[usize::from(id.executor)];
-        // The other writes of its part follow.
+        // Reserve space for the results of the other writes in the same part, which follow this one.
         results.reserve(Rc::strong_count(&write.part));
         results.push(WriteResult { id, envelope: write.envelope, revision, effect });
         None
@@ -307,9 +307,9 @@ impl Service {
     }
 }
 
-/// From a group to ordinary calls.
+/// Fallback: turns grouped writes into ordinary calls.
 impl Service {
-    /// Gives a write a call, if it is in a group. While it waits, the other writes of its group get calls too.
+    /// Opens an ordinary call for `id` if it is a grouped write. If its group is still waiting, all writes of that group get calls.
     pub(super) fn ungroup(&mut self, id: CallId, now_ms: u64) {
         if let Some(write) = self.groups.proposed.take(id) {
             self.await_commit(id, write);
@@ -319,7 +319,7 @@ impl Service {
         }
     }
 
-    /// Opens the call of a write that is in the replica.
+    /// Opens a call for a grouped write that is already in the replica. The call waits for the commit.
     fn await_commit(&mut self, id: CallId, Proposed { part, envelope, ticket, permits }: Proposed) {
         let mut call = self.call_beside(&part.borrow(), envelope, ticket);
         call.progress.is_in_doubt = true;
@@ -327,7 +327,7 @@ impl Service {
         self.calls.insert(id, call);
     }
 
-    /// Takes a group out of its lane, and opens calls for the writes that it has left.
+    /// Removes a group from its lane, and opens a call for each of its remaining writes.
     fn dissolve(&mut self, id: CallId, waiting: Waiting, now_ms: u64) {
         let Checked { group, model } = *waiting.checked;
         self.timers.remove(&(waiting.timer_ms, id));
@@ -340,16 +340,16 @@ impl Service {
             self.run(write.id, false, now_ms);
         }
 
-        // The group leaves last, so that its client keeps its turn, and the queue its age.
+        // Remove the group only after its writes are queued. Otherwise the client would lose its position in the fair order, and the lane's queue would seem new.
         self.writes[waiting.ticket.lane].remove(model.progress.client, waiting.ticket);
     }
 
-    /// Returns the call of a write that has waited along with `model`.
+    /// Returns an ordinary call for a grouped write, with the wait, times and checks of `model`.
     fn call_beside(&self, model: &Call, envelope: Arc<Envelope>, ticket: Ticket) -> Call {
         let mut call = model.beside(envelope, &self.shared.limits);
         call.ticket = Some(ticket);
 
-        // Unlike the gets of a batch, each write of a group was checked.
+        // The permissions of every write in a group were checked, so the call need not repeat that. This differs from a batch of gets.
         call.progress.caller = model.progress.caller;
         call
     }

@@ -1,8 +1,6 @@
-//! Refuses and ends calls while there is no leader, or while other servers can serve them and this one cannot.
+//! Rejects and ends calls while there is no leader, or while other members can serve them and this member cannot.
 //!
-//! The replica gives its calls up after 5 s without a majority, without a leader, or with a stalled disk, and later on slow
-//! machines. The first 20 s of an election among a living majority do not count. Even in a healthy cluster, a write can
-//! get `OUTCOME_UNKNOWN` if its member's disk is full, or if that member has fallen far behind.
+//! The replica fails its pending requests after 5 s without a majority, without a leader, or with a stalled disk. On slow machines it waits longer. The first 20 s of an election among a live majority do not count. Even in a healthy cluster, a write can fail with `OUTCOME_UNKNOWN` if its member's disk is full, or if that member has fallen far behind.
 
 use super::{Action, Service};
 use crate::replica::{Failure, Unready};
@@ -12,15 +10,15 @@ use crate::service::error::Error;
 use crate::service::methods::{Method, Mode, Right, Shape};
 use crate::service::user_agent::Quirk;
 
-/// The longest delay of a refusal for a lost majority. etcd's Go client then gives up after 25 s, and not after 1.4 s.
+/// The maximum delay before a call is rejected because the majority is lost. With this delay, the retries of etcd's Go client last for 25 s instead of 1.4 s.
 const REFUSAL_DELAY_MS: u64 = 250;
-/// The delay takes at most one in this many parts of a call's deadline.
+/// The delay of a rejection is at most the call's timeout divided by this number.
 const DEADLINE_PARTS: u64 = 10;
-/// The part of an outage in which refusals are delayed.
+/// Rejections are delayed only for this long after the majority was lost.
 const DELAYING_MS: u64 = 30_000;
 
 impl Service {
-    /// Returns the error of a call that may not open now. The replica refuses reads and writes itself.
+    /// Returns the error for a call that must not be opened now. Ordinary reads and writes pass here, because the replica rejects them itself.
     pub(super) fn refusal(&mut self, head: &Head, method: Method, now_ms: u64) -> Option<Error> {
         if head.access < method.row().access {
             return Some(Error::NotAdmin);
@@ -30,6 +28,7 @@ impl Service {
         if !is_stream && !head.requires_leader {
             return None;
         }
+
         self.notice_leader(now_ms);
         let lacks_leader =
             head.requires_leader && (self.shared.led_at_ms.is_none() || self.lacks_majority());
@@ -43,7 +42,7 @@ impl Service {
         self.replica.unready() == Some(Unready::NoMajority)
     }
 
-    /// Ends a failed call with its cause. That sends the client to other servers if it helps.
+    /// Ends a call that the replica did not serve and that is not retried. Chooses an error that makes the client try another member, if that can help.
     pub(super) fn give_up(&mut self, id: CallId, failure: Failure, now_ms: u64) {
         let error = match (failure, self.replica.sends_away()) {
             (Failure::Superseded, Some(reason)) => reason.into(),
@@ -53,7 +52,7 @@ impl Service {
         self.fail(id, failure, error, now_ms);
     }
 
-    /// Ends calls that the replica has sent to other servers.
+    /// Ends the calls that the replica has rejected so that their clients try another member. Some are delayed and tried once more first.
     pub(super) fn sent_away(&mut self, calls: Vec<CallId>, reason: Unready, now_ms: u64) {
         for id in self.with_batches(calls) {
             self.ungroup(id, now_ms);
@@ -67,11 +66,9 @@ impl Service {
         }
     }
 
-    /// Returns the time at which a call is tried once more, if its refusal must not come sooner.
+    /// Returns the time until which the rejection of a call is delayed, or `None` to reject it now. The call is tried once more at that time.
     ///
-    /// Without a majority, each member sends etcd's Go client to another. The client does that 100 times, with hardly
-    /// a pause, and then fails with an error that programs do not retry. A member cannot tell that outage from being cut
-    /// off alone, where the delay only slows the client down. So the delay is short, and ends with a long outage.
+    /// Without a majority, every member makes etcd's Go client try another member. The client does so 100 times with hardly a pause, and then fails with an error that programs do not retry. The delay stretches these attempts. A member cannot distinguish a lost majority from being partitioned alone, where the delay only slows the failover. So the delay is short, and stops during a long outage.
     fn refusal_due_ms(&mut self, id: CallId, reason: Unready, now_ms: u64) -> Option<u64> {
         let call = self.calls.get(id)?;
         let head = &call.envelope.head;
@@ -98,8 +95,7 @@ impl Service {
         self.end(id, Err(error), now_ms);
     }
 
-    /// Ends the streams of a server that sends its clients away. One with a write in flight ends after that,
-    /// because its client would repeat the write.
+    /// Ends the long-lived streams if this member cannot serve them, so that their clients move to another member. A stream with a write in flight is ended only after that write, because its client would repeat it.
     pub(super) fn send_streams_away(&mut self, now_ms: u64) {
         let Some(reason) = self.replica.sends_readers_away() else { return };
         let must_end = |call: &Call| {
@@ -108,13 +104,13 @@ impl Service {
             let is_writing = method.row().mode == Mode::Write && progress.is_in_doubt;
             follows_store(method) && !is_writing && !call.is_closed && call.wait != Wait::Close
         };
+
         for id in self.calls_that(must_end) {
             self.dismiss(id, reason.into(), now_ms);
         }
     }
 
-    /// Ends the calls that require a leader at the start of an outage. A write ends when the replica
-    /// gives it up.
+    /// Detects the start of a period without a leader, and then ends the streams and reads that have etcd's `hasleader` option. Writes are left alone, and end when the replica fails them.
     pub(super) fn notice_leader(&mut self, now_ms: u64) {
         if self.shared.notice_outage(&self.replica, now_ms) {
             let must_end = |call: &Call| {
@@ -127,15 +123,16 @@ impl Service {
         }
     }
 
-    /// Returns the calls that must end. Batched gets become calls first.
+    /// Returns the calls that match `must_end`. Batched gets are turned into calls first, so that they are included.
     fn calls_that(&mut self, must_end: impl Fn(&Call) -> bool) -> Vec<CallId> {
         self.unbatch(..);
         self.calls.iter().filter_map(|(id, call)| must_end(call).then_some(id)).collect()
     }
 }
 
-/// Returns the form of `error` that this caller understands. Only a lost majority has several: etcd's Go
-/// client needs a text without the cause to go elsewhere, mökv's clients show the text, and others match etcd's.
+/// Returns the form of `error` that the calling client understands.
+///
+/// Only a lost majority has several forms. etcd's Go client fails over only on a text that omits the cause. mökv's clients display the text, so they get the cause. Other clients compare the text with etcd's "no leader".
 fn error_for(head: &Head, error: Error) -> Error {
     if error != Error::NotServing(Unready::NoMajority) {
         return error;
@@ -147,7 +144,7 @@ fn error_for(head: &Head, error: Error) -> Error {
     }
 }
 
-/// Returns whether a call lasts for as long as its client wants, and goes silent if the store does.
+/// Returns whether a call lasts for as long as its client wants and depends on the store. Such a call would stall unnoticed if this member stopped applying entries.
 fn follows_store(method: Method) -> bool {
     method.is_endless() && method.row().right != Right::Public
 }

@@ -1,10 +1,8 @@
-//! Sends changes and gets to the workers that own their keys.
+//! Sends key changes and gets to the workers that own the keys' shards.
 //!
-//! Waking a worker costs more than a put. So changes wait in a backlog until gets need them, until they
-//! fill a piece, or for a second. A large revision goes in pieces while it is applied.
+//! Waking a worker costs more than a put. So changes wait in a backlog until gets need them, until the backlog is full, or for at most a second. A large revision is sent in several chunks while it is being applied.
 //!
-//! The service has all keys, so no get waits for an owner that is behind or has a part of a revision.
-//! It also looks gets up itself if they are few.
+//! The service has all keys, so it looks gets up itself if their owner is behind or has only a part of a revision. It also does so if the gets are too few to be worth waking the owner.
 
 use std::collections::VecDeque;
 
@@ -16,16 +14,16 @@ use crate::service::shards::mesh::Message;
 use crate::store::Version;
 use crate::types::Revision;
 
-/// The longest time for which a change waits, and keeps the value that it replaces in memory.
+/// The maximum time for which a change waits in a backlog. Until it is sent, the shard keeps the replaced value in memory.
 const PUBLISH_MS: u64 = 1_000;
-/// A backlog pins at most this fraction of [`shard_bytes`](crate::service::Limits::shard_bytes).
+/// A backlog is sent once the memory that it pins reaches [`shard_bytes`](crate::service::Limits::shard_bytes) divided by this number.
 const PINNED_PARTS: usize = 4;
-/// An owner is behind if its unhandled changes and gets are the work of more than this many turns.
+/// An owner counts as behind if its unprocessed changes and gets amount to more than this many time slices of work.
 const BEHIND_TURNS: usize = 8;
 
-/// The service's knowledge of the shards.
+/// The service's state for each worker that owns a shard.
 pub(super) struct Owners {
-    /// By executor. That of the service stays empty.
+    /// The owners, indexed by executor. The entry of the service's own executor stays empty.
     all: Vec<Owner>,
     /// The time at which all backlogs are published.
     pub(super) publish_at_ms: u64,
@@ -37,9 +35,9 @@ struct Owner {
     backlog: Vec<Version>,
     /// The memory of the backlog, and of the versions that it replaces.
     pinned_bytes: usize,
-    /// The latest revision of its changes, sent or not.
+    /// The latest revision among the changes for this owner, whether or not they were sent.
     last: Revision,
-    /// The sent changes and gets that it has not reported as handled.
+    /// The number of changes and gets that were sent to this owner, and that it has not reported as processed.
     unhandled_keys: usize,
 }
 
@@ -58,6 +56,7 @@ impl Owners {
 impl Owner {
     fn publish(&mut self, actions: &mut VecDeque<Action>) {
         if !self.backlog.is_empty() {
+            debug_assert_ne!(self.executor, SERVICE_EXECUTOR, "the service's executor has no shard");
             let changes = std::mem::take(&mut self.backlog);
             self.pinned_bytes = 0;
             self.unhandled_keys += changes.len();
@@ -113,7 +112,7 @@ impl Service {
         }
     }
 
-    /// Sends gets to their owner, behind the changes that they must see, or looks them up here.
+    /// Sends gets to the owner of their keys, after the changes that they must see. Looks them up in the store instead if they are few, or if the owner cannot serve them now.
     pub(super) fn look_up(&mut self, executor: usize, mut group: Group, now_ms: u64) {
         self.collect_changes(now_ms);
 

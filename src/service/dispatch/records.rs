@@ -1,4 +1,4 @@
-//! Follows each call for its [record](crate::service::record), and passes that to those who want it.
+//! Collects the [record](crate::service::record) of each call, and passes it to the logs and to the counters of `mokv top`.
 
 use std::net::SocketAddr;
 
@@ -22,26 +22,26 @@ use crate::service::watchers::{Survey, Watcher};
 use crate::store::{Applied, Auth, AuthError, Filter, StoreError};
 use crate::types::UserId;
 
-/// The most failed logins of a second that are logged. bcrypt allows fewer, at its default cost.
+/// The maximum number of failed logins that are logged per second. At its default cost, bcrypt checks fewer passwords than that.
 const MAX_FAILED_LOGINS: u32 = 100;
 
-/// The state beside that of the calls.
+/// The recording state that does not belong to a single call.
 #[derive(Default)]
 pub(super) struct Recorder {
-    /// It exists while somebody asks.
+    /// The counters for `mokv top`. They exist only while some member requests them.
     tally: Option<Box<Tally>>,
     survey: Survey,
     slow: SlowCalls,
     compacted: CompactedWatches,
-    /// The time for which the store has been behind the log, up to `behind_since_ms`.
+    /// The total time for which committed entries have waited to be applied, not counting the period since `behind_since_ms`.
     behind_ms: u64,
     behind_since_ms: Option<u64>,
-    /// A second, and its failed logins.
+    /// The current second, and the number of failed logins in it.
     failed_logins: (u64, u32),
 }
 
 impl Recorder {
-    /// Returns whether calls are counted. The service must then see all of them.
+    /// Returns whether calls are being counted for `mokv top`. Gets and writes must then be ordinary calls, so that each is counted.
     pub(super) fn is_counting(&self) -> bool {
         self.tally.is_some()
     }
@@ -50,27 +50,30 @@ impl Recorder {
         self.tally.as_ref().map_or(u64::MAX, |tally| tally.next_report_ms())
     }
 
-    /// Notes whether committed entries wait for the store.
+    /// Records whether committed entries are waiting to be applied to the store.
     pub(super) fn set_behind(&mut self, is_behind: bool, now_ms: u64) {
         self.behind_ms = self.behind_ms(now_ms);
         self.behind_since_ms = is_behind.then_some(now_ms);
     }
 
-    /// Adds the present wait of a call to its times.
+    /// Adds the time since the call's current wait began to the matching part of its times.
     pub(super) fn end_wait(&self, Call { trace, wait, .. }: &mut Call, now_ms: u64) {
         let behind_ms = self.behind_ms(now_ms);
-        let store_ms =
-            behind_ms - std::mem::replace(&mut trace.behind_ms, behind_ms).min(behind_ms);
-        let waited_ms = now_ms.saturating_sub(std::mem::replace(&mut trace.since_ms, now_ms));
+        let store_ms = behind_ms.saturating_sub(trace.behind_ms);
+        let waited_ms = now_ms.saturating_sub(trace.since_ms);
+        trace.behind_ms = behind_ms;
+        trace.since_ms = now_ms;
         if waited_ms == 0 {
             return;
         }
+
         let add = |part: &mut u32, ms: u64| {
             *part = part.saturating_add(ms.try_into().unwrap_or(u32::MAX))
         };
         let times = &mut trace.times;
         match wait {
             Wait::ReadIndex | Wait::Commit => {
+                // The part of the wait in which apply was behind is attributed to the store, and the rest to the quorum.
                 add(&mut times.store_ms, store_ms.min(waited_ms));
                 add(&mut times.quorum_ms, waited_ms.saturating_sub(store_ms));
             }
@@ -83,7 +86,7 @@ impl Recorder {
         }
     }
 
-    /// Counts a response of a call that goes on.
+    /// Counts the bytes of a response that is sent while its call stays open.
     pub(super) fn sent(&mut self, call: &mut Call, bytes: usize) {
         call.trace.response_bytes += bytes as u64;
         self.count(call, [0.0, bytes as f64, 0.0, 0.0]);
@@ -98,6 +101,7 @@ impl Recorder {
         }
     }
 
+    /// Adds `usage` (calls, bytes, milliseconds and errors) to the counters of `mokv top`, if they are active.
     fn count(&mut self, call: &Call, usage: [f64; 4]) {
         if let Some(tally) = &mut self.tally
             && call.method() != Method::Top
@@ -111,9 +115,14 @@ impl Recorder {
         self.behind_ms + self.behind_since_ms.map_or(0, |since_ms| now_ms.saturating_sub(since_ms))
     }
 
+    /// Counts a failed login, and returns whether the rate limit allows logging it.
     fn may_log_failed_login(&mut self, now_ms: u64) -> bool {
         let (second, count) = &mut self.failed_logins;
-        *count = if std::mem::replace(second, now_ms / 1000) == *second { *count + 1 } else { 1 };
+        if *second != now_ms / 1000 {
+            *second = now_ms / 1000;
+            *count = 0;
+        }
+        *count += 1;
         *count <= MAX_FAILED_LOGINS
     }
 }
@@ -130,7 +139,7 @@ impl Service {
         }
     }
 
-    /// Records and ends a call that the transport has refused.
+    /// Records and ends a call that the transport has rejected.
     pub(super) fn refuse(
         &mut self,
         id: CallId,
@@ -150,11 +159,12 @@ impl Service {
                 ..draft(&call, self.replica.store().auth())
             })
         });
+
         self.calls.insert(id, call);
         self.end(id, Err(error), now_ms);
     }
 
-    /// Logs the watches that a stream has just refused.
+    /// Logs the watches that a stream has just rejected.
     pub(super) fn record_refused_watches(&mut self, id: CallId) {
         for (filter, error) in std::mem::take(self.shared.refused_watches.get_mut()) {
             let call = self.calls.open(id);
@@ -183,7 +193,7 @@ impl Service {
         }
     }
 
-    /// Logs the leases that have just expired. Only the leader does, and not while it replays its log.
+    /// Writes the leases that have just expired to the audit log. Only the leader does this, and not while it replays its log.
     pub(super) fn record_expiries(&mut self) {
         let replica = &mut self.replica;
         let collects = self.shared.limits.audits && replica.is_leader() && replica.has_caught_up();
@@ -220,6 +230,7 @@ impl Service {
         if !(is_slow || is_noted || limits.audits || self.recorder.is_counting()) {
             return;
         }
+
         let verdict = verdict(call, result);
         let last_bytes = result.iter().flatten().map(Encode::len_bytes).sum::<usize>() as u64;
         let is_error =
@@ -239,15 +250,17 @@ impl Service {
             if is_failed_login && let Credential::Password(login) = &call.envelope.head.credential {
                 record.subject.facts.push(("user", login.name.clone()));
             }
-            // A change may have added or deleted the user that it names.
+            // A name that matches no user may contain a password, so it is truncated. A change that may have been executed is exempt, because it may have just added or deleted that user.
             if !(is_change(method) && matches!(verdict, Verdict::Ok | Verdict::Unknown(_))) {
                 record.subject.cut_unknown_users(auth);
             }
             record
         };
+
         if is_slow {
             self.recorder.slow.add(method, took_ms, || *finish(begun.clone()));
         }
+
         let occasion = match verdict {
             Verdict::Ok | Verdict::Unknown(_) if is_change(method) => Some(Occasion::Change),
             _ if is_failed_login => {
@@ -256,6 +269,7 @@ impl Service {
             _ => None,
         };
         self.actions.extend(occasion.map(|it| Action::Log(it, finish(begun.clone()))));
+
         let is_refusal = matches!(verdict, Verdict::Refused(_));
         if limits.audits
             && (is_write(&call.envelope.request)
@@ -266,7 +280,7 @@ impl Service {
         }
     }
 
-    /// Logs slow calls and suppressed watches, begins and ends the count, and gives the replica this member's report.
+    /// Logs the slow calls and suppressed watches that are due, starts or stops the counters for `mokv top`, and passes this member's report to the replica.
     pub(super) fn tick_records(&mut self, now_ms: u64) {
         if self.recorder.slow.is_due(now_ms) {
             let lines = self.recorder.slow.take(now_ms).into_iter();
@@ -275,10 +289,12 @@ impl Service {
         if let Some((occasion, record)) = self.recorder.compacted.tick(now_ms) {
             self.actions.push_back(Action::Log(occasion, record.into()));
         }
+
         if !self.replica.is_usage_wanted(now_ms) {
             self.recorder.tally = None;
             return;
         }
+
         let tally = self.recorder.tally.get_or_insert_with(|| Tally::new(now_ms).into());
         if now_ms >= tally.next_report_ms() {
             let report = tally.report(self.replica.store().auth(), now_ms);
@@ -287,11 +303,12 @@ impl Service {
             self.replica.set_usage(
                 v1::TopResponse { watches, watch_count, ..report }.encode_to_vec().into(),
             );
-            // They return with their progress and the bytes that they have sent.
+            // Recall the offloaded watch streams, so that the next report includes their progress and the bytes that they have sent.
             self.recall_all(now_ms);
         }
     }
 
+    /// Returns the watches that are furthest behind the store, for `mokv top`.
     fn watches_behind(&mut self) -> Vec<v1::TopWatch> {
         let store = self.replica.store();
         let loans = self.shared.loans.get_mut();
@@ -313,8 +330,7 @@ pub(super) fn is_slow(times: Times, limits: &Limits) -> bool {
     times.total_ms() > limits.slow_call_ms || u64::from(times.store_ms) > limits.slow_store_ms
 }
 
-/// Returns whether the duration of a method says how fast the server is. The others last as long as their
-/// client wants, or wait for members that may be down.
+/// Returns whether the duration of a call of this method reflects the server's speed. Calls of the excluded methods last as long as their client wants, or wait for members that may be down.
 fn has_latency(method: Method) -> bool {
     !method.is_endless() && !matches!(method, Method::Snapshot | Method::Overview | Method::Top)
 }
@@ -325,7 +341,7 @@ fn sample(call: &Call) -> Option<Sample<'_>> {
     Some(Sample { source, user, method: call.method(), key: &[], range_end: &[] })
 }
 
-/// Returns the record of a call without its end.
+/// Returns the record of a call without the parts that are known only at its end: the outcome, response size and times.
 fn draft(Call { envelope, progress, .. }: &Call, auth: &Auth) -> Record {
     let Envelope { head, request, .. } = &**envelope;
     Record {
@@ -340,14 +356,14 @@ fn draft(Call { envelope, progress, .. }: &Call, auth: &Auth) -> Record {
     }
 }
 
-/// Returns the record of one watch of a stream, which `error` has refused or ended.
+/// Returns the record of a single watch that was rejected or ended with `error`.
 fn watch_record(call: &Call, filter: &Filter, error: &Error, auth: &Auth) -> Record {
     let mut record = Record { verdict: Verdict::of(error), ..draft(call, auth) };
     record.subject.add_unless(false, Span::new(Operation::Read, &filter.key, &filter.range_end));
     record
 }
 
-/// Returns the result of a call. A write counts as executed whether or not its client has waited.
+/// Returns the outcome to record for a call. An executed write counts as executed even if its client has cancelled the call.
 fn verdict(call: &Call, result: &Result<Option<Response>, Error>) -> Verdict {
     let progress = &call.progress;
     let method = call.method();
@@ -355,12 +371,12 @@ fn verdict(call: &Call, result: &Result<Option<Response>, Error>) -> Verdict {
     match (result, &progress.applied) {
         (Err(error), _) => Verdict::of(error),
         _ if !progress.is_cancelled => Verdict::Ok,
-        // A lock is released again.
+        // A cancelled read has no effect. Neither has a cancelled `Lock` or `Campaign`, because its key is removed again.
         _ if !is_write || method.is_endless() => Verdict::Cancelled,
         (_, Some(Applied { result: Err(error), .. })) => Verdict::of(&Error::Store(error.clone())),
         (_, Some(_)) => Verdict::Ok,
         _ if call.trace.has_responded || progress.executed_at.is_some() => Verdict::Ok,
-        // The leader may have the request for a change of the members.
+        // The write may still commit, or the leader may already have received the request for a membership change.
         _ if progress.is_in_doubt || call.stream.is_some() && is_change(method) => {
             Verdict::Unknown("CANCELLED")
         }

@@ -1,4 +1,4 @@
-//! The inputs and outputs of the replica, which the service owns.
+//! Passes inputs to the replica, which the service owns, and passes the replica's results to the waiting calls.
 
 use bytes::Bytes;
 
@@ -13,18 +13,17 @@ impl Service {
         self.collect_changes(now_ms);
     }
 
-    /// Returns the reply to a peer's push-pull, or `None` to refuse.
+    /// Returns the reply to a peer's gossip push-pull request, or `None` to reject it.
     pub fn push_pull(&mut self, from: String, request: &[u8], now_ms: u64) -> Option<Bytes> {
         self.replica.push_pull_request(from, request, now_ms)
     }
 
-    /// Continues [`Replica::plan_recovery`]. No call of a client leads here.
+    /// Calls [`Replica::plan_recovery`] for the driver. Clients cannot trigger this.
     pub fn plan_recovery(&mut self, now_ms: u64) -> Option<Result<RecoveryPlan, Objection>> {
         self.replica.plan_recovery(now_ms)
     }
 
-    /// Advances the replica, and passes its answers to their handlers after `observe` has seen them.
-    /// Returns whether it must be called again, once all actions are executed.
+    /// Advances the replica, and passes each of its results first to `observe` and then to the waiting calls. Returns whether the driver must call this again after executing all actions.
     pub fn advance(
         &mut self,
         now_ms: u64,
@@ -34,6 +33,7 @@ impl Service {
         let has_more = self.replica.advance(now_ms);
         self.collect_changes(now_ms);
         self.recorder.set_behind(self.replica.is_applying(), now_ms);
+
         while let Some(answer) = self.replica.poll_answer() {
             observe(&answer, &self.replica);
             match answer {
@@ -43,11 +43,12 @@ impl Service {
                 Answer::SentAway(calls, reason) => self.sent_away(calls, reason, now_ms),
             }
         }
+
         self.record_expiries();
         self.admit_waiting(now_ms) || has_more
     }
 
-    /// Returns the next action of the replica. These come before those of [`poll`](Service::poll).
+    /// Returns the next action of the replica. The driver must execute these before the actions of [`poll`](Service::poll).
     pub fn poll_replica(&mut self) -> Option<replica::Action> {
         self.replica.poll()
     }
@@ -58,7 +59,7 @@ impl Service {
         &self.replica
     }
 
-    /// Returns the replica to the simulator, which damages it and plays the operator.
+    /// Returns the replica for modification. Only the simulator uses this, to inject corruption and to act as the operator.
     pub fn tamper(&mut self) -> &mut Replica<CallId> {
         &mut self.replica
     }

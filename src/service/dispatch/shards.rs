@@ -1,4 +1,4 @@
-//! The service's side of the other executors: takes their messages, and lends them streams of watches.
+//! Handles the messages that workers send to the service, and offloads watch streams to workers.
 
 use std::sync::Arc;
 
@@ -46,14 +46,17 @@ impl Service {
         self.drained_workers == self.layout.workers().len()
     }
 
+    /// Hands a watch stream to the worker that has its connection, until `until_ms` at the latest.
     pub(super) fn lend(&mut self, id: CallId, loan: Loan, until_ms: u64, now_ms: u64) {
+        debug_assert!(!loan.0.is_empty(), "only a stream with watches is offloaded");
+
         self.calls.open(id).progress.permits = None;
         self.wait(id, Wait::Lent, Some(until_ms), now_ms);
         self.shared.loans.get_mut().lend(id, self.watchers.scanned());
         self.actions.push_back(Action::Send(id.executor.into(), Message::Lend(id, loan)));
     }
 
-    /// Ends the loan of a stream that has ceased to wait as a lent one.
+    /// Asks the worker to return an offloaded watch stream. This is called whenever a call leaves [`Wait::Lent`].
     pub(super) fn recall(&mut self, id: CallId) {
         self.shared.loans.get_mut().recall(id);
         self.actions.push_back(Action::Send(id.executor.into(), Message::Recall(id)));
@@ -81,7 +84,7 @@ impl Service {
         next.is_some_and(|next| next <= self.watchers.scanned()) && self.replica.has_caught_up()
     }
 
-    /// Passes the next scanned events to the executors that have streams, or else recalls all streams.
+    /// Sends the next scanned events to the workers that have offloaded streams. Recalls all streams instead if the next revision is too large or no longer available.
     pub(super) fn relay_events(&mut self, now_ms: u64) {
         let loans = self.shared.loans.get_mut();
         let read = loans.read(self.replica.store(), self.watchers.scanned(), &self.shared.limits);

@@ -7,14 +7,16 @@ use crate::service::call_id::CallId;
 use crate::service::error::{Error, Overload};
 
 impl Service {
-    /// Handles the timer of a call, or of a waiting group. The writes of that get calls with timers of their own.
+    /// Handles the expired timer of a call or of a waiting write group. A group is split into ordinary calls, which get their own timers.
     pub(super) fn expire(&mut self, id: CallId, now_ms: u64) {
         let Some(call) = self.calls.get(id) else { return self.ungroup(id, now_ms) };
+
         let is_wanted = |permit: &Permit| {
             permit.is_wanted() || permit.amount() > 0 && self.replica.is_memory_full()
         };
         let is_contended =
             call.progress.permits.as_ref().is_some_and(|permits| permits.iter().any(is_wanted));
+
         match call.wait {
             Wait::Idle | Wait::Lent => self.wake(id, Wait::Idle, now_ms),
             Wait::Admission => {
@@ -33,6 +35,7 @@ impl Service {
         }
     }
 
+    /// Waits until the client takes a response. If the call holds a budget, a timer periodically checks whether other calls need it.
     pub(super) fn wait_for_client(&mut self, id: CallId, wait: Wait, now_ms: u64) {
         let has_budget = self.calls.open(id).progress.permits.is_some();
         self.wait(
@@ -43,7 +46,7 @@ impl Service {
         );
     }
 
-    /// Continues a call in its next turn, or at once if it keeps something alive.
+    /// Queues a call for its next time slice. A call that keeps a lease alive runs at once instead, so that a long queue cannot make the lease expire.
     pub(super) fn resume(&mut self, id: CallId, now_ms: u64) {
         if self.calls.open(id).method().keeps_alive() {
             self.run(id, false, now_ms);
@@ -52,7 +55,7 @@ impl Service {
         }
     }
 
-    /// Handles an input that a stream may wait for.
+    /// Resumes a stream after an input from its client, if the stream is in the wait `from`. An offloaded stream is recalled instead.
     pub(super) fn continue_stream(&mut self, id: CallId, from: Wait, now_ms: u64) {
         if self.ends_wait(id, from, now_ms) {
             self.resume(id, now_ms);
@@ -61,7 +64,7 @@ impl Service {
         }
     }
 
-    /// Gives a stream its next turn if it has this wait. A lent one counts as idle, and must return first.
+    /// Queues a stream for its next time slice if it is in the wait `from`. An offloaded stream counts as idle, but is first recalled from its worker.
     pub(super) fn wake(&mut self, id: CallId, from: Wait, now_ms: u64) {
         if self.ends_wait(id, from, now_ms) {
             self.wait(id, Wait::Turn, None, now_ms);
@@ -70,7 +73,7 @@ impl Service {
         }
     }
 
-    /// Returns whether a stream has this wait. Its next response may then wait as long as the first.
+    /// Returns whether a stream is in the wait `from`. If so, also extends its timeout, so that each response may wait as long as the first.
     fn ends_wait(&mut self, id: CallId, from: Wait, now_ms: u64) -> bool {
         let Call { wait, progress, .. } = self.calls.open(id);
         if *wait == from {
@@ -79,12 +82,22 @@ impl Service {
         *wait == from
     }
 
-    /// Replaces the wait and the timer of a call.
+    /// Replaces the wait and the timer of a call, and cleans up after the previous wait.
     pub(super) fn wait(&mut self, id: CallId, wait: Wait, timer_ms: Option<u64>, now_ms: u64) {
+        debug_assert!(
+            timer_ms.is_none()
+                || !matches!(wait, Wait::ReadIndex | Wait::Commit | Wait::Job | Wait::Turn | Wait::Return),
+            "this kind of wait cannot time out"
+        );
+
         let call = self.calls.open(id);
         self.recorder.end_wait(call, now_ms);
         let before = std::mem::replace(&mut call.wait, wait);
-        self.pending_writes += usize::from(matches!(wait, Wait::Admission | Wait::Commit));
+        if matches!(wait, Wait::Admission | Wait::Commit) {
+            self.pending_writes += 1;
+        }
+
+        // A write that still has its ticket was not applied: it leaves its lane, or stops counting as pending.
         if let Some(ticket) = call.ticket.take() {
             let queue = &mut self.writes[ticket.lane];
             if before == Wait::Admission {
@@ -95,10 +108,12 @@ impl Service {
                 queue.finish(ticket, false, now_ms);
             }
         }
+
         if let Some(at_ms) = std::mem::replace(&mut call.timer_ms, timer_ms) {
             self.timers.remove(&(at_ms, id));
         }
         self.timers.extend(timer_ms.map(|at_ms| (at_ms, id)));
+
         if wait == Wait::Turn {
             self.turns.borrow_mut().push(call.envelope.head.client, id);
         }

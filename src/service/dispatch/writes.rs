@@ -1,7 +1,6 @@
 //! Passes the writes of calls to the replica when it [admits](crate::replica::Replica::admit_write) them.
 //!
-//! A write waits in one place, whatever it waits for. The lanes are looked at whenever the replica has advanced,
-//! since only that can make room.
+//! A write waits in its lane (`admission/writes.rs`), whatever the reason for the wait. The lanes are polled whenever the replica has advanced, because only that can free capacity.
 
 use super::Service;
 use crate::replica::{Backpressure, Failure, WriteKind};
@@ -11,10 +10,10 @@ use crate::service::call_id::CallId;
 use crate::service::context::Write;
 use crate::service::error::Overload;
 
-/// A larger write counts as this size, so that several fit into the largest window.
+/// A larger write is counted as this size, so that several such writes fit into the largest replication window.
 const MAX_COUNTED_BYTES: usize = 1 << 20;
 
-/// An element of a lane.
+/// An entry in the queue of a lane: a single write, or a group of writes.
 pub(super) enum Queued {
     Write(CallId, Write),
     /// The group with this id (`groups.rs`).
@@ -22,13 +21,13 @@ pub(super) enum Queued {
 }
 
 impl Service {
-    /// Passes the write of a call on, or lets it wait.
+    /// Passes the write of a call to the replica, or queues it if the replica has no capacity.
     pub(super) fn commit(&mut self, id: CallId, write: Write, now_ms: u64) {
         let call = self.calls.open(id);
         let (kind, bytes) = call.envelope.measure(&write);
         let lane = Lane::of(kind, bytes);
 
-        // A write that has waited in a group keeps its place.
+        // A write that has already waited as part of a group keeps its position in the lane.
         let ticket = match call.ticket {
             Some(kept) if call.wait == Wait::Admission && kept.lane == lane => kept,
             _ => self.writes[lane].ticket(0),
@@ -49,11 +48,11 @@ impl Service {
         }
     }
 
-    /// Admits waiting writes while the replica has room. Returns whether there were any.
+    /// Admits waiting writes while the replica has capacity. Returns whether any write was admitted.
     pub(super) fn admit_waiting(&mut self, now_ms: u64) -> bool {
         let mut has_admitted = false;
 
-        // The lanes take turns, or small values would take all memory that becomes free.
+        // Serve the lanes round-robin. Otherwise small puts would take all memory that becomes free, and starve large ones.
         let mut blocked_lanes = 0;
         while blocked_lanes < Lane::COUNT {
             let lane = self.writes.next_lane();
@@ -68,7 +67,7 @@ impl Service {
         has_admitted
     }
 
-    /// Admits the write whose turn it is, or a part of such a group.
+    /// Admits the next write of a lane in fair order. If the next entry is a group, admits a part of it.
     fn admit_next(&mut self, lane: Lane, now_ms: u64) {
         let (client, ticket, queued) = self.writes[lane].begin_turn().expect("a write waits");
         if let Queued::Group(id) = *queued {
@@ -81,7 +80,7 @@ impl Service {
         self.admit_write(id, ticket, write, now_ms);
     }
 
-    /// Returns whether the replica admits the next write of a lane. If not, the lane keeps the reason.
+    /// Returns whether the replica admits the next write of a lane. If not, stores the reason in the lane, and may suspend the budgets of waiting puts.
     pub(super) fn has_room_in(&mut self, lane: Lane, now_ms: u64) -> bool {
         let queue = &mut self.writes[lane];
         let Err(reason) = self.replica.admit_write(lane.kind(), queue.pending_bytes(), now_ms)
@@ -90,7 +89,7 @@ impl Service {
         };
         queue.reason = reason;
 
-        // It may take a delete to make the room, and that must not wait for the budgets of these values.
+        // Only a delete may be able to free the space. It must not wait for budgets that the blocked puts hold, so they release them.
         if matches!(reason, Backpressure::Memory | Backpressure::Snapshot) {
             while let Some(id) = self.waiting_with_budgets.pop_first() {
                 self.calls.open(id).progress.suspend_permits();
@@ -110,7 +109,7 @@ impl Service {
         self.fail(id, Failure::Overloaded, cause.into(), now_ms);
     }
 
-    /// Returns whether a write that has waited as `call` has would probably miss its deadline.
+    /// Returns whether a write would probably miss its deadline, given how long `call` has already waited.
     pub(super) fn is_too_late(
         &self,
         lane: Lane,
@@ -122,7 +121,7 @@ impl Service {
         let Some(timeout_ms) = timeout_ms else { return false };
         let queue = &self.writes[lane];
 
-        // The queue may also stand in the transport, before the budget for requests.
+        // Under overload the queue may also form in the transport, where requests wait for their budget. That time counts too.
         let open_ms = now_ms.saturating_sub(call.opened_ms);
         let waited_ms = open_ms + u64::from(request_ms);
         lane != Lane::Renewals
@@ -130,16 +129,16 @@ impl Service {
             && queue.is_too_late(waited_ms, timeout_ms.saturating_sub(open_ms), now_ms)
     }
 
-    /// Passes on a write whose turn has come, unless its client will be gone before the answer.
+    /// Proposes a write that has reached the front of its lane, unless it would probably miss its client's deadline.
     fn admit_write(&mut self, id: CallId, ticket: Ticket, write: Write, now_ms: u64) {
         let call = self.calls.peek(id).expect("the call is open");
         let head = &call.envelope.head;
         if self.is_too_late(ticket.lane, call, head.timeout_ms, head.request_ms, now_ms) {
-            // That is a verdict on the time of a commit, whatever the write has waited for.
+            // Report a backlog whatever the write has waited for, because this rejection is based on the duration of commits.
             return self.fail(id, Failure::Overloaded, Overload::Backlog.into(), now_ms);
         }
 
-        // If other calls have taken its budgets, its handler waits for them again.
+        // The call may have suspended its budgets while it waited. If other calls have taken them, run its handler again so that it queues for them.
         let call = self.calls.open(id);
         if !call.progress.resume_permits() {
             call.progress.permits = None;

@@ -1,4 +1,4 @@
-//! `mokv.v1.Admin`: the status of a member, removals, transfers of leadership, and the end of an upgrade.
+//! Handles `mokv.v1.Admin`: member status, member removal, leadership transfer, and finalizing an upgrade.
 
 use crate::proto::mokv::v1;
 use crate::raft::TransferError;
@@ -21,12 +21,15 @@ pub(crate) fn status(
         slow_peer.and_then(|id| cx.replica.servers().into_iter().find(|it| it.id == id));
     let skews = cx.replica.clock_skews().filter(|(.., ms)| ms.unsigned_abs() >= MAX_SKEW_MS);
     let skew = skews.max_by_key(|(.., ms)| ms.unsigned_abs());
-    // Released clients match the end of the reason.
+
+    // Released clients match the end of the not-ready text, so the advice must come before the reason.
     let unready = cx.shared.unready(cx.replica);
     let caveat = cx.replica.advice();
     let preface = caveat.as_ref().map_or_default(|text| format!("{text}; "));
+
     let former_members = cx.replica.former_members(cx.now_ms);
     let predecessors = cx.replica.raft().configuration().roster.predecessors.iter();
+
     Ok(Box::new(v1::StatusResponse {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         name: status.name,
@@ -111,7 +114,7 @@ pub(crate) fn remove(
     request: &v1::RemoveRequest,
     cx: &mut Context<'_>,
 ) -> Handled<Reply<v1::RemoveRequest, v1::RemoveResponse>> {
-    // A server that lost its disk has the name of its dead member.
+    // A server that lost its disk rejoins with the name of its dead member entry. If two members have the name, remove the dead one.
     let member = named(&request.name, cx).min_by_key(|id| cx.replica.is_alive(*id, cx.now_ms));
     let member = Some(member.ok_or_else(|| Error::NoSuchMember(request.name.clone()))?);
     removal(member, request.force, |_| v1::RemoveResponse {}, cx)
@@ -132,14 +135,14 @@ pub(crate) fn finish_upgrade(
     _: &v1::FinishUpgradeRequest,
     cx: &mut Context<'_>,
 ) -> Handled<Reply<v1::FinishUpgradeRequest, v1::FinishUpgradeResponse>> {
-    // The members and the format must be those of the cluster, also where this member is behind.
+    // Catch up first, so that the decision uses the cluster's current members and format even if this member is behind.
     cx.read(false)?;
     Ok(Reply::Stream(Box::new(Finish { was_asked: false })))
 }
 
-/// Waits until this member has applied the upgrade.
+/// Asks the leader to finalize the upgrade, and waits until this member has applied that.
 struct Finish {
-    /// The leader may have logged it.
+    /// True once the request was sent to the leader. The upgrade may then be in the log, so a later failure has an unknown outcome.
     was_asked: bool,
 }
 
@@ -151,6 +154,7 @@ impl Stream<v1::FinishUpgradeRequest, v1::FinishUpgradeResponse> for Finish {
             let names = Vec::from_iter(members.map(|member| member.name)).join(", ");
             Error::Refused(format!("cannot finish the upgrade: {problem}: {names}"))
         };
+
         self.was_asked |= state == Finishing::Asked;
         let error = match state {
             Finishing::Done => {
@@ -181,8 +185,7 @@ pub(crate) fn not_leader(cx: &Context<'_>) -> Halt {
     Error::NotLeader(leader.map_or_default(|server| server.rpc_addr)).into()
 }
 
-/// Asks for the removal of `member`, or of this server, for as long as the client waits. With
-/// `is_forced`, fewer than `min-voters` voters may remain.
+/// Starts the removal of `member`, or of this server if it is `None`. The request is repeated for as long as the client waits. With `is_forced`, fewer than `min-voters` voters may remain.
 pub(crate) fn removal<Q, R: 'static>(
     member: Option<NodeId>,
     is_forced: bool,
@@ -198,6 +201,7 @@ pub(crate) fn removal<Q, R: 'static>(
     }
 }
 
+/// Repeats the request for a removal until the member is gone. The request is withdrawn if the call ends earlier.
 struct Removal<R> {
     member: Option<NodeId>,
     is_forced: bool,
@@ -206,7 +210,7 @@ struct Removal<R> {
 }
 
 impl<R> Removal<R> {
-    /// Returns whether the member is removed.
+    /// Requests the removal, and returns whether it is complete.
     fn ask(&self, cx: &mut Context<'_>) -> Result<bool, LeaveError> {
         match self.member {
             Some(id) => cx.replica.remove(id, self.is_forced, cx.now_ms),
@@ -224,7 +228,7 @@ impl<Q, R> Stream<Q, R> for Removal<R> {
                 Ok(Next::Last((self.respond)(cx)))
             }
             Ok(false) if may_wait => Err(Halt::Sleep(REMOVAL_INTERVAL_MS)),
-            // The leader may have proposed the removal already.
+            // The leader may have proposed the removal already, so report an unknown outcome.
             Ok(false) | Err(_) => Err(Error::LeaveUnfinished.into()),
         }
     }
@@ -242,7 +246,7 @@ pub(crate) fn transfer<Q, R: Default>(
     to: Option<NodeId>,
     cx: &mut Context<'_>,
 ) -> Handled<Reply<Q, R>> {
-    // The old leader gives a transfer up before.
+    // The old leader aborts an unsuccessful transfer before this deadline.
     let until_ms = cx.now_ms + 3 * cx.replica.timing().settle_ms();
     match cx.replica.request_transfer(to, cx.now_ms) {
         Ok(from) => Ok(Reply::Stream(Box::new(Transfer { from, to, until_ms }))),
@@ -251,6 +255,7 @@ pub(crate) fn transfer<Q, R: Default>(
     }
 }
 
+/// Polls until leadership has moved, or `until_ms` has passed.
 struct Transfer {
     from: NodeId,
     to: Option<NodeId>,

@@ -1,15 +1,13 @@
-//! Sends a response with large ranges in parts, over many turns.
+//! Sends a response that contains large ranges in chunks, over many time slices.
 //!
-//! The length of a message precedes its fields, also that of a nested one. So the response is measured
-//! from its end to its start, and then sent:
+//! In protobuf, the length of a message precedes its fields, also for a nested message. So the response is first measured from its end to its start, and then sent. Its *outline* lists the encoded fields and the ranges that are still to be read:
 //!
 //! ```text
-//!   measure, last piece first:   collect a range ──> divide it into fragments ──> keep or drop them
-//!   send, first piece first:     read a dropped range again ──> join fragments into a part
+//!   measure, last item first:   collect a range ──> divide it into fragments ──> keep or drop them
+//!   send, first item first:     read a dropped range again ──> join fragments into a chunk
 //! ```
 //!
-//! Only the first range and a few further keys are kept. So a transaction needs about the memory of its
-//! largest range, however many it has. The caller [holds](crate::store::Hold) the versions meanwhile.
+//! Only the first range and a limited number of other keys stay in memory after measuring. So a transaction needs about the memory of its largest range, however many ranges it has. The caller must [hold](crate::store::Hold) the versions meanwhile, so that the second read returns the same keys.
 
 use std::collections::VecDeque;
 
@@ -21,38 +19,40 @@ use crate::service::response::{Fragment, KVS, KeyValues, Parted};
 use crate::store::{MAX_RANGE_BYTES, Reading, StoreError};
 use crate::types::Revision;
 
-/// The memory of a collected version in a sorted range, without its key and value.
+/// The memory that one collected version of a sorted range takes, without its key and value.
 pub(super) const COLLECTED_BYTES: usize = 48;
-/// The keys of later ranges are kept up to the work of this many turns.
+/// Ranges after the first stay in memory while the kept keys total at most this many time slices of work. Other ranges are dropped and read again.
 const KEPT_TURNS: usize = 16;
 
-/// A piece of a response that is not measured yet.
+/// An element of a response's outline, whose encoded size is not known yet.
 pub(super) enum Piece {
     /// Encoded fields.
     Fields(Vec<u8>),
     /// The start of a nested message with this field number.
     Open(u8),
+    /// The end of the innermost open message.
     Close,
     Keys(Keys),
 }
 
-/// The keys of a range, as a repeated field. [`KVS`] also gets the other fields of a `RangeResponse`.
+/// The keys of a range, encoded as the repeated field `tag`. If `tag` is [`KVS`], the other fields of a `RangeResponse` are added too.
 pub(super) struct Keys {
     pub(super) tag: u8,
     pub(super) request: RangeRequest,
 }
 
-/// A piece whose size is known.
+/// An element of a response whose encoded size is known.
 enum Measured {
     Kept(Fragment),
+    /// A range that was freed after measuring, and must be read again to be sent.
     Dropped(Keys),
 }
 
-/// The range that is being collected or divided.
+/// The state of the range that is currently being collected from the store, or divided into fragments.
 struct Read {
     tag: u8,
     reading: Reading,
-    /// `None` until it is collected.
+    /// True if the fragments stay in memory until they are sent. `None` while the range is still being collected.
     is_kept: Option<bool>,
     fragments: Vec<Fragment>,
     len_bytes: usize,
@@ -66,29 +66,30 @@ enum Phase {
     Sending,
 }
 
-/// A response that is sent in parts.
+/// A large response that is measured and then sent in chunks.
 #[derive(Default)]
 pub(super) struct Assembly {
-    /// The revision of the ranges that name none.
+    /// The revision for ranges that do not specify one.
     revision: Revision,
-    /// The header of each `RangeResponse`, but for its revision.
+    /// The header for each `RangeResponse`. Each range replaces the revision in it.
     header: ResponseHeader,
     phase: Phase,
     pieces: Vec<Piece>,
     read: Option<Read>,
     measured: VecDeque<Measured>,
-    /// The size of the measured pieces.
+    /// The total size of the elements that are measured so far.
     len_bytes: usize,
-    /// The value of `len_bytes` at the end of each message whose start is not measured.
+    /// For each nested message whose end but not start has been measured, the value of `len_bytes` at its end.
     ends: Vec<usize>,
-    /// The number of keys in the kept ranges, and in the largest dropped one.
+    /// The number of keys in the ranges that stay in memory.
     kept_keys: usize,
+    /// The number of keys in the largest range that must be read again.
     dropped_keys: usize,
     /// The size of the encoded fields.
     copied_bytes: usize,
 }
 
-/// Returns the most memory of an assembly whose ranges are not known.
+/// Returns an upper bound for the memory of a chunked response, for use before the sizes of its ranges are known.
 pub(super) fn max_memory_bytes(cx: &Context<'_>) -> usize {
     let limits = &cx.shared.limits;
     limits.part_bytes + (cx.replica.store().len() + KEPT_TURNS * limits.turn_keys) * COLLECTED_BYTES
@@ -105,19 +106,19 @@ impl Assembly {
         Assembly { pieces, revision, ..Assembly::default() }
     }
 
-    /// Creates the `RangeResponse` of a complete read.
+    /// Creates the chunked `RangeResponse` for a range whose versions are all collected.
     pub(super) fn of_range(reading: Reading, header: ResponseHeader) -> Assembly {
         let kept_keys = reading.found();
         let read = Some(Read { is_kept: Some(true), ..Read::new(KVS, reading) });
         Assembly { header, read, kept_keys, ..Assembly::default() }
     }
 
-    /// Returns whether the client has got a part.
+    /// Returns whether the first chunk has been sent. From then on, the response cannot be restarted.
     pub(super) fn is_sending(&self) -> bool {
         self.phase == Phase::Sending
     }
 
-    /// Does one turn of work. The versions must be held.
+    /// Does one time slice of work, and returns the next chunk if it is ready. The caller must hold the versions.
     pub(super) fn next<M>(&mut self, cx: &mut Context<'_>) -> Handled<Next<Parted<M>>> {
         let limits = &cx.shared.limits;
         let mut left = limits.turn_keys;
@@ -127,6 +128,7 @@ impl Assembly {
                 return Err(Halt::Turn);
             }
         }
+
         let is_first = !self.is_sending();
         if is_first {
             let keys_bytes = (self.kept_keys + self.dropped_keys) * COLLECTED_BYTES;
@@ -134,6 +136,7 @@ impl Assembly {
             cx.reserve(Resource::ResponseBytes, self.copied_bytes + keys_bytes + part_bytes)?;
             self.phase = Phase::Sending;
         }
+
         let mut fragments = Vec::new();
         let mut bytes = 0;
         while let Some(Measured::Kept(fragment)) = self
@@ -143,6 +146,7 @@ impl Assembly {
             bytes += fragment.len_bytes();
             fragments.push(fragment);
         }
+
         let part = Parted::Part(is_first.then_some(self.len_bytes), fragments);
         Ok(if self.measured.is_empty() { Next::Last(part) } else { Next::More(part) })
     }
@@ -161,7 +165,7 @@ impl Assembly {
         self.measured.is_empty()
     }
 
-    /// Takes a step, and returns its work. Returns `None` once a part can be sent.
+    /// Does one step of measuring or reading, and returns the work that it took. Returns `None` once a chunk can be sent.
     fn prepare(&mut self, max_work: usize, cx: &Context<'_>) -> Handled<Option<usize>> {
         if self.len_bytes > MAX_RANGE_BYTES {
             return Err(StoreError::LargeResponse.into());
@@ -169,6 +173,7 @@ impl Assembly {
         if self.read.is_some() {
             return self.read_on(max_work, cx).map(Some);
         }
+
         match self.pieces.pop() {
             Some(Piece::Fields(fields)) => self.prepend(Fragment::Fields(fields)),
             Some(Piece::Close) => self.ends.push(self.len_bytes),
@@ -196,11 +201,12 @@ impl Assembly {
         self.read = Some(Read::new(tag, Reading::new(request, self.revision)));
     }
 
-    /// Takes a step of the read, and returns its work.
+    /// Continues to collect or divide the current range, and returns the work that this took.
     fn read_on(&mut self, max_work: usize, cx: &Context<'_>) -> Handled<usize> {
         let store = cx.replica.store();
         let limits = &cx.shared.limits;
         let read = self.read.as_mut().expect("a range is being read");
+
         let Some(is_kept) = read.is_kept else {
             let began = store.work();
             if store.collect(&mut read.reading, max_work)? {
@@ -215,10 +221,12 @@ impl Assembly {
             }
             return Ok((store.work() - began) as usize);
         };
+
         if read.reading.found() == 0 {
             self.end_read();
             return Ok(1);
         }
+
         let versions = read.reading.take(limits.part_bytes);
         let keys = KeyValues::new(read.tag, versions.into(), read.reading.request().keys_only);
         let work = if read.reading.found() == 0 { keys.count() } else { max_work };

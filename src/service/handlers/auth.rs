@@ -1,4 +1,4 @@
-//! `etcdserverpb.Auth`. `guard.rs` has checked the caller before a handler runs.
+//! Handles `etcdserverpb.Auth`: logins, users and roles. `guard.rs` checks the caller before these handlers run.
 
 use bytes::Bytes;
 
@@ -16,10 +16,10 @@ use crate::service::error::{Error, Overload};
 use crate::store::{Auth, AuthError, ROOT, check_change};
 use crate::types::{AuthChange, Command, User, UserId};
 
-/// The number of wrong passwords in one queue that is no longer a slip.
+/// This many wrong passwords since the queue of password checks was last empty count as a flood, not as typing errors.
 const WRONG_PASSWORDS_OF_FLOOD: u64 = 3;
 
-/// Defines handlers that log a change, and respond with a header.
+/// Defines handlers that commit one change of users or roles, and respond with only a header.
 macro_rules! changes {
     ($($name:ident($request:ident: $request_type:ident) -> $response:ident = $change:expr;)+) => {
         $(pub(crate) fn $name($request: &pb::$request_type, cx: &mut Context<'_>) -> Handled<pb::$response> {
@@ -29,7 +29,7 @@ macro_rules! changes {
 }
 
 changes! {
-    disable(_it: AuthDisableRequest) -> AuthDisableResponse = AuthChange::Disable(());
+    disable(_request: AuthDisableRequest) -> AuthDisableResponse = AuthChange::Disable(());
     user_delete(it: AuthUserDeleteRequest) -> AuthUserDeleteResponse
         = AuthChange::DeleteUser(it.name.clone());
     user_grant_role(it: AuthUserGrantRoleRequest) -> AuthUserGrantRoleResponse
@@ -66,39 +66,44 @@ pub(crate) fn status(
     })
 }
 
-/// Also works without a leader, so that the data of a lost cluster can be saved. If access control
-/// is off it fails, and a client that has a password goes on without it.
+/// Verifies a name and password, and returns a token.
+///
+/// This also works without a leader, so that the data of a cluster that has lost its quorum can be saved. If access control is off, it fails with an error that makes clients continue without a token.
 pub(crate) fn authenticate(
     request: &pb::AuthenticateRequest,
     cx: &mut Context<'_>,
 ) -> Handled<pb::AuthenticateResponse> {
+    // In the last run of a JWT login, the signing job has finished.
     if let Some(token) = cx.progress.job.as_mut().and_then(|result| result.token.take()) {
         let token = token.map_err(Error::Refused)?;
         return Ok(pb::AuthenticateResponse { header: Some(cx.replica.header()), token });
     }
+
     cx.outlast_election()?;
     cx.read(!cx.has_leader() && cx.replica.has_caught_up())?;
     if !cx.replica.store().auth().is_enabled() {
         return Err(Error::AuthNotEnabled.into());
     }
+
     let user = verify(&request.name, significant(request.password.as_bytes()), cx)?;
     if cx.replica.store().auth().token_key().is_none() {
         commit(cx, |cx| new_key(cx).map(AuthChange::SetTokenKey))?;
     }
+
     if let Some(jwt) = cx.shared.jwt.clone() {
         let name = request.name.clone();
         let revision = cx.replica.store().auth().revision();
         let unix_ms = cx.shared.tokens.borrow().epoch_ms + cx.now_ms;
         return Err(start(Task::Sign { jwt, name, revision, unix_ms }, cx));
     }
+
     let auth = cx.replica.store().auth();
     let tokens = cx.shared.tokens.borrow();
     let token = tokens.issue(auth, user, cx.now_ms).ok_or(Error::AuthNotEnabled)?;
     Ok(pb::AuthenticateResponse { header: Some(cx.replica.header()), token })
 }
 
-/// Remembers whether the password of a login was right, even if the client has given up. Otherwise a
-/// client whose deadline is shorter than a hash would never get in.
+/// Caches the result of a password check, even if the client has given up meanwhile. Otherwise a client whose deadline is shorter than one bcrypt hash could never log in.
 pub(crate) fn remember(
     name: &str,
     password: &[u8],
@@ -119,15 +124,14 @@ pub(crate) fn remember(
     }
 }
 
-/// Returns the user who can log in under this name, and the hash that a login compares. Without such
-/// a user the hash is root's, so that an unknown name takes as long as a wrong password.
+/// Returns the user who can log in under `name`, and the hash to compare the password with. If there is no such user, returns root's hash, so that an unknown name takes as long to reject as a wrong password.
 fn stored_hash(name: &str, auth: &Auth) -> (Option<UserId>, Bytes) {
     let user = auth.user(name).filter(|user| !user.password.is_empty());
     let hash = user.or(auth.user(ROOT)).map_or_default(|user| user.password.clone());
     (user.map(|user| UserId(user.id)), hash)
 }
 
-/// Waits until the password of a connection is proven, unless access control is off.
+/// Waits until the `Basic` password of a connection is verified. Does nothing if access control is off.
 pub(crate) fn log_in(
     login: &Login,
     request_bytes: usize,
@@ -136,7 +140,7 @@ pub(crate) fn log_in(
 ) -> Handled<()> {
     let auth = cx.replica.store().auth();
     if auth.is_enabled() && login.user(auth).is_none() {
-        // In the queue, it would hold the budget that the large requests of all users need.
+        // During a flood of wrong passwords, reject a large request. While queued, it would hold the request budget that the large requests of all users need.
         if request_bytes > cx.shared.limits.small_request_bytes
             && cx.progress.job.is_none()
             && cx.shared.wrong_passwords.get() >= WRONG_PASSWORDS_OF_FLOOD
@@ -145,8 +149,7 @@ pub(crate) fn log_in(
             return Err(Error::Overloaded(Overload::Logins).into());
         }
 
-        // Another member may have confirmed a new user or password already. A stale read waits for that only before
-        // it is refused, as with a token: the leader that this member knows may have just been lost.
+        // Another member may already have confirmed a new user or password, so catch up first. A stale read catches up only after the check has failed, as with a token, because this member's leader may just have been lost.
         cx.read(is_stale)?;
         let user = verify(&login.name, &login.password, cx);
         if matches!(user, Err(Halt::Fail(_))) && cx.has_leader() && !cx.progress.has_read_index {
@@ -156,7 +159,7 @@ pub(crate) fn log_in(
         login.prove(user?);
     }
 
-    // The call may also have queued while another one proved the password.
+    // Release the permit in any case: this call may have queued for it while another call verified the same password.
     cx.release(Resource::PasswordJobs);
     Ok(())
 }
@@ -237,6 +240,7 @@ pub(crate) fn role_list(
     Ok(pb::AuthRoleListResponse { header: Some(cx.replica.header()), roles })
 }
 
+/// Waits for a read index, a time slice and response memory, before users or roles are listed.
 fn admit_list(cx: &mut Context<'_>) -> Handled<()> {
     cx.read(false)?;
     cx.turn()?;
@@ -256,7 +260,7 @@ fn commit(
     Ok(Some(header))
 }
 
-/// Waits until a password is known to be that of a user.
+/// Verifies the password of the user `name`, and returns that user. Waits for a bcrypt job unless the result is cached.
 fn verify(name: &str, password: &[u8], cx: &mut Context<'_>) -> Handled<UserId> {
     let (user, hash) = stored_hash(name, cx.replica.store().auth());
     let compared = cx.progress.job.as_ref().filter(|result| result.is_comparison);
@@ -269,8 +273,7 @@ fn verify(name: &str, password: &[u8], cx: &mut Context<'_>) -> Handled<UserId> 
     if cx.shared.budget(Resource::PasswordJobs).used() == 0 {
         cx.shared.wrong_passwords.set(0);
     }
-    // A remembered password waits its turn too. Otherwise a quick answer would confirm guesses at any
-    // rate, also those of a refused password, which may be a mistyped one or the next.
+    // A password with a cached result also waits in the queue. Otherwise quick responses would let an attacker confirm guesses at any rate. That includes failed passwords, which may be a typo of the real one, or the user's next password.
     cx.reserve(Resource::PasswordJobs, 1)?;
 
     let attempt = Attempt::new(name, password, cx.replica.store().auth());
@@ -284,7 +287,7 @@ fn verify(name: &str, password: &[u8], cx: &mut Context<'_>) -> Handled<UserId> 
     known.ok_or_else(|| Halt::Job(Job(Box::new(Task::Verify { password: password.into(), hash }))))
 }
 
-/// Waits for the hash of a new password, unless the client has sent the hash instead.
+/// Returns the bcrypt hash of a new password. Waits for a hashing job, unless the client has sent the hash itself.
 fn hash(password: &str, hashed: &str, cx: &mut Context<'_>) -> Handled<Bytes> {
     if password.is_empty() && !hashed.is_empty() {
         return Ok(decode_hash(hashed)?);
@@ -293,20 +296,20 @@ fn hash(password: &str, hashed: &str, cx: &mut Context<'_>) -> Handled<Bytes> {
         return Err(AuthError::LongPassword.into());
     }
 
-    // A login by password leaves the caller's own hash as the result.
+    // Ignore the result of a comparison: it comes from this call's own login, and holds the caller's hash.
     let made = cx.progress.job.as_ref().filter(|result| !result.is_comparison);
     let hash = made.map(|result| result.hash.clone());
     let cost = cx.shared.limits.bcrypt_cost;
     hash.ok_or_else(|| start(Task::Hash { password: password.into(), cost }, cx))
 }
 
-/// Waits for a new key for tokens.
+/// Returns a new random key for signing tokens. Waits for a job, because the service has no secret randomness.
 fn new_key(cx: &mut Context<'_>) -> Handled<Bytes> {
     let key = cx.progress.job.as_ref().map(|result| result.key.clone());
     key.ok_or_else(|| start(Task::MakeKey, cx))
 }
 
-/// Returns the wait for a job, or for its turn.
+/// Returns the wait that runs `task` as a job, or the wait for a job permit if none is free.
 fn start(task: Task, cx: &mut Context<'_>) -> Halt {
     cx.reserve(Resource::PasswordJobs, 1).err().unwrap_or(Halt::Job(Job(Box::new(task))))
 }

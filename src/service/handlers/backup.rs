@@ -1,7 +1,6 @@
-//! `etcdserverpb.Maintenance/Snapshot`: sends the store as a file, and then its SHA-256.
+//! Handles `etcdserverpb.Maintenance/Snapshot`: sends the store as a file, followed by its SHA-256.
 //!
-//! mökv's client gets a snapshot as members write it to their disks (`storage/snapshot`), in the latest
-//! format that both know. All others get the database of etcd (`backup/etcd`).
+//! mökv's client gets a snapshot like those that members write to their disks (`storage/snapshot`), in the latest format that both sides support. All other clients get a database file in etcd's format (`backup/etcd`).
 
 use crate::backup::etcd::EtcdEncoder;
 use crate::backup::{ETCD_STORAGE_VERSION, Encoder, Writer};
@@ -11,13 +10,14 @@ use crate::service::error::{Error, Overload};
 use crate::store::{Reader, View};
 use crate::types::{Format, SnapshotMeta};
 
-/// Works without a leader, so that the data of a lost cluster can be saved.
+/// Starts a backup. This works without a leader, so that the data of a cluster that has lost its quorum can be saved.
 pub(crate) fn snapshot(
     _: &SnapshotRequest,
     cx: &mut Context<'_>,
 ) -> Handled<Reply<SnapshotRequest, SnapshotResponse>> {
     cx.read(true)?;
     cx.reserve(Resource::Backups, 1)?;
+
     let format = cx.progress.backup_format;
     let is_own = cx.progress.backup_format.is_some();
     if !is_own && !cx.replica.has_memory_for(EtcdEncoder::memory_bytes(cx.replica.store())) {
@@ -25,7 +25,8 @@ pub(crate) fn snapshot(
                       save`, and then `mokv snapshot convert`";
         return Err(cx.poll_or(Error::Refused(advice.to_owned())));
     }
-    // The database of etcd has no quotas either.
+
+    // For etcd's format, use a store format without quotas, because etcd's database cannot hold them.
     let opened = cx.replica.open_snapshot(Reader::Backup, format.unwrap_or(Format::SERVED));
     let Some((view, snapshot)) = opened else {
         return Err(cx.poll_or(Error::Overloaded(Overload::LargeWrite)));
@@ -33,6 +34,7 @@ pub(crate) fn snapshot(
     if !is_own {
         cx.replica.reader().retain_pages(&view);
     }
+
     let status = cx.replica.status();
     let store = cx.replica.store();
     let index = status.applied;
@@ -43,6 +45,7 @@ pub(crate) fn snapshot(
         true => Encoder::Native(Some(Box::new(snapshot))),
         false => Encoder::Etcd(Box::new(EtcdEncoder::new(&meta, view.revision()))),
     };
+
     Ok(Reply::Stream(Box::new(Sending {
         view,
         has_pages: true,
@@ -53,6 +56,7 @@ pub(crate) fn snapshot(
     })))
 }
 
+/// Encodes a view of the store page by page, and sends the resulting file.
 struct Sending {
     view: View,
     has_pages: bool,
@@ -87,7 +91,7 @@ impl Stream<SnapshotRequest, SnapshotResponse> for Sending {
             self.has_pages = !page.is_last;
             self.file.push(page);
         } else if matches!(self.file.encoder, Encoder::Etcd(_)) && !store.is_open(&self.view) {
-            // The store no longer counts the versions that the encoder holds.
+            // The store has closed the view, so it no longer accounts for the memory of the versions that the encoder holds.
             return Err(Error::BackupEnded.into());
         } else if !self.file.finish_some(part_bytes) {
             return Ok(Next::End);

@@ -1,7 +1,6 @@
-//! `mokv.v1.Admin/Browse`: lists keys as folders, searches their names, and finds the queues of locks.
+//! Handles `mokv.v1.Admin/Browse`: lists keys as folders, searches their names, and finds the queues of locks.
 //!
-//! Sizes and searches need a visit of each key. A turn visits few keys, and a call has a limited number
-//! of turns. The client continues at `next`, and adds up the parts of a folder.
+//! Folder sizes and searches require visiting every key. A time slice visits few keys, and a call gets a limited number of time slices. The client continues at the response's `next` key, and adds up the partial results of a folder.
 
 use bytes::Bytes;
 use prost::Message;
@@ -13,23 +12,23 @@ use crate::service::error::Error;
 use crate::store::{INDEX_BYTES, Item, QuotaUse, Rights, Scan, Use, Version};
 use crate::types::{MAX_KEY_BYTES, Revision};
 
-/// The entries of a response without a limit.
+/// The number of entries in a response if the request sets no limit.
 const DEFAULT_ENTRIES: usize = 200;
 /// The most entries of a response.
 const MAX_ENTRIES: usize = 8192;
-/// The size of the names after which a response takes no further entry, for each entry of its limit.
+/// A response is full once its names total this many bytes for each entry that the request's limit allows.
 const TEXT_BYTES_PER_ENTRY: usize = 128;
-/// The same for a small limit.
+/// The bytes of names that a response may always have, however small the request's limit is.
 const MIN_TEXT_BYTES: usize = 32 << 10;
-/// The most bytes of a value in an entry.
+/// An entry includes at most this many bytes of its key's value.
 const MAX_VALUE_BYTES: usize = 128;
 /// The longest text of a search. It bounds the work for one key.
 const MAX_SEARCH_BYTES: usize = 256;
 /// The longest separator.
 const MAX_SEPARATOR_BYTES: usize = 16;
-/// The most turns of a call.
+/// The maximum number of time slices for one call. After that, the call returns what it has found.
 const MAX_TURNS: usize = 256;
-/// Up to this many quotas are listed without a turn.
+/// Up to this many quotas are listed without waiting for a time slice.
 const FEW_QUOTAS: usize = 16;
 
 /// Returns the keys that a request reads, as the `key` and `range_end` of a range.
@@ -54,6 +53,7 @@ pub(crate) fn browse(
     if request.separator.len() > MAX_SEPARATOR_BYTES {
         return Err(malformed(format!("a separator has at most {MAX_SEPARATOR_BYTES} bytes")));
     }
+
     cx.read(request.stale)?;
     let quotas = if request.with_quotas { quotas_around(&request.prefix, cx)? } else { Vec::new() };
     let quota_bytes: usize = quotas.iter().map(|it| size_of_val(it) + it.prefix.len()).sum();
@@ -107,6 +107,7 @@ impl Stream<BrowseRequest, BrowseResponse> for Browsing {
         if !is_complete && !self.listing.is_full && self.turns < MAX_TURNS {
             return Err(Halt::Turn);
         }
+
         let response = BrowseResponse {
             entries: std::mem::take(&mut self.listing.entries),
             next: if is_complete { Bytes::new() } else { Bytes::copy_from_slice(&self.scan.next) },
@@ -114,13 +115,13 @@ impl Stream<BrowseRequest, BrowseResponse> for Browsing {
             history_bytes: store.history_bytes() as u64,
             quotas: std::mem::take(&mut self.quotas),
         };
-        // This amount is within the one that the call holds, so it does not wait.
+        // The call has already reserved at least this amount, so this only shrinks the reservation and never waits.
         cx.reserve(Resource::ResponseBytes, response.encoded_len())?;
         Ok(Next::Last(response))
     }
 }
 
-/// The entries of a response, and the rules that make them.
+/// Groups the visited keys into the entries of a response.
 struct Listing {
     grouping: Grouping,
     prefix_bytes: usize,
@@ -130,15 +131,16 @@ struct Listing {
     max_text_bytes: usize,
     entries: Vec<BrowseEntry>,
     text_bytes: usize,
-    /// A key was declined for lack of room.
+    /// True if a key was left out because the response is full.
     is_full: bool,
 }
 
 impl Listing {
-    /// Counts a key. Returns false if it needs a further entry, and the response has no room.
+    /// Adds a key to its entry. Returns false if the key needs a new entry and the response is full.
     fn add(&mut self, version: &Version) -> bool {
         let item = version.item();
         let Some((name, is_folder)) = self.entry_of(&item) else { return true };
+
         if self.entries.last().is_none_or(|last| last.name != name) {
             self.is_full =
                 self.entries.len() >= self.limit || self.text_bytes >= self.max_text_bytes;
@@ -149,6 +151,8 @@ impl Listing {
             let name = Bytes::copy_from_slice(name);
             self.entries.push(BrowseEntry { name, is_folder, ..BrowseEntry::default() });
         }
+
+        // An entry shows the details of its oldest key. In the queue of a lock, that key holds the lock.
         let entry = self.entries.last_mut().expect("the key has an entry");
         if entry.keys == 0 || item.created.0 < entry.create_revision {
             entry.create_revision = item.created.0;
@@ -160,6 +164,7 @@ impl Listing {
                 entry.value = Bytes::copy_from_slice(&value[..value.len().min(MAX_VALUE_BYTES)]);
             }
         }
+
         entry.keys += 1;
         entry.size_bytes += version.payload_bytes() as u64;
         entry.memory_bytes += (version.memory_bytes() + INDEX_BYTES) as u64;
@@ -173,7 +178,7 @@ impl Listing {
         Some(name.windows(separator.len()).position(is_separator)? + separator.len())
     }
 
-    /// Returns the name of a key's entry, and whether that is a folder. `None` omits the key.
+    /// Returns the name of the entry that a key belongs to, and whether that entry is a folder. Returns `None` to omit the key.
     fn entry_of<'a>(&self, item: &Item<'a>) -> Option<(&'a [u8], bool)> {
         let key = item.key;
         let search = &self.search[..];
@@ -182,6 +187,7 @@ impl Listing {
         if !search.is_empty() && !rest.windows(search.len()).any(is_match) {
             return None;
         }
+
         let is_slash = |byte: &u8| *byte == b'/';
         match self.grouping {
             Grouping::Folders => Some(match self.folder_bytes(rest) {
@@ -191,6 +197,7 @@ impl Listing {
             Grouping::Keys => Some((key, false)),
             Grouping::Queues if item.lease == 0 => None,
             Grouping::Queues => {
+                // The key of a lock candidate is `NAME/LEASE`, with the id of its own lease in hex.
                 let (name, id) = key.split_at(key.iter().rposition(is_slash)? + 1);
                 let id = i64::from_str_radix(str::from_utf8(id).ok()?, 16).ok()?;
                 (id == item.lease).then_some((name, true))
@@ -199,8 +206,7 @@ impl Listing {
     }
 }
 
-/// Returns the quotas that cover a key with this prefix. A size tells about all keys of its quota, so the caller
-/// must be able to read those.
+/// Returns the quotas that cover any key with `prefix`. A quota's usage reveals information on all its keys, so a quota is omitted unless the caller may read all of them.
 pub(super) fn quotas_around(prefix: &[u8], cx: &Context<'_>) -> Handled<Vec<BrowseQuota>> {
     let rights = cx.rights()?;
     let quotas = cx.replica.store().quotas();

@@ -1,4 +1,4 @@
-//! `etcdserverpb.Cluster`. `replica/membership/seating.rs` explains how a change reaches the leader.
+//! Handles `etcdserverpb.Cluster`: lists and changes the members. `replica/membership/seating.rs` explains how a change reaches the leader.
 
 use crate::proto::etcdserverpb as pb;
 use crate::replica::Event;
@@ -6,9 +6,9 @@ use crate::service::context::{Context, Halt, Handled, Next, POLL_MS, Reply, Stre
 use crate::service::error::Error;
 use crate::types::{ChangeKind, ChangeRefusal, MemberChange, Revision, Seat, are_urls};
 
-/// The interval at which a change is asked for, beyond two round trips.
+/// The request for a membership change is repeated at this interval, plus two round trips.
 const ASK_INTERVAL_MS: u64 = 100;
-/// The time for which a change is asked for again, if its refusal may pass.
+/// A membership change is retried for this long if the leader rejects it for a reason that may be temporary.
 const PATIENCE_MS: u64 = 1_000;
 
 pub(crate) fn member_list(
@@ -21,7 +21,7 @@ pub(crate) fn member_list(
     let members = members(cx);
     let has_no_url = members.iter().all(|member| member.client_urls.is_empty());
     if members.is_empty() || has_no_url && cx.replica.may_be_copy() {
-        // A client that follows the members would drop all its endpoints.
+        // Fail instead of returning no client URLs: a client that syncs its endpoints from this list would drop them all.
         return Err(Error::NotAMember.into());
     }
     Ok(pb::MemberListResponse { header: header(cx), members })
@@ -82,7 +82,7 @@ fn check_urls(urls: &[String]) -> Result<(), ChangeRefusal> {
     are_urls(urls).ok_or(ChangeRefusal::InvalidUrls)
 }
 
-/// Waits for the present members, and returns the one with this id.
+/// Waits until the member list is up to date, and returns the member with this id.
 fn find(id: u64, cx: &mut Context<'_>) -> Handled<Seat> {
     cx.read(false)?;
     let seat = cx.replica.seats().into_iter().find(|seat| seat.id == id);
@@ -102,7 +102,7 @@ fn begin<Q, R: 'static>(
     Ok(Reply::Stream(Box::new(Changing { change, respond, began_ms: cx.now_ms, ask_at_ms: 0 })))
 }
 
-/// Asks for a change until it is committed or refused.
+/// Repeats the request for a membership change until it is committed or rejected.
 struct Changing<R> {
     change: MemberChange,
     respond: fn(&MemberChange, &Context<'_>) -> R,
@@ -122,6 +122,7 @@ impl<Q, R> Stream<Q, R> for Changing<R> {
             }
             None => {}
         }
+
         if cx.now_ms >= self.ask_at_ms {
             self.ask_at_ms = cx.now_ms + ASK_INTERVAL_MS + 2 * cx.replica.timing().round_trip_ms();
             cx.replica.ask_for_change(&mut self.change, cx.now_ms);
@@ -130,7 +131,7 @@ impl<Q, R> Stream<Q, R> for Changing<R> {
     }
 }
 
-/// Returns a header without a revision, as etcd does. The members are known before the store is.
+/// Returns a header without a revision, as etcd does. The member list is available before the store is recovered.
 fn header(cx: &Context<'_>) -> Option<pb::ResponseHeader> {
     Some(cx.header_at(Revision(0)))
 }

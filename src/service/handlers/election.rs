@@ -1,4 +1,14 @@
-//! `v3electionpb.Election`. An election is a lock whose holder publishes a value.
+//! Handles `v3electionpb.Election`, with which clients elect a leader among themselves. It is unrelated to Raft's elections.
+//!
+//! An election is a lock whose holder publishes a value. Each candidate creates a key below the election's name (`queue.rs`). The candidate with the oldest key is the leader, and the value of that key is the published value.
+//!
+//! | method | effect |
+//! |---|---|
+//! | `Campaign` | creates the caller's key, and responds once it is the oldest |
+//! | `Proclaim` | changes the value of the caller's key |
+//! | `Resign` | deletes the caller's key, so that the next candidate leads |
+//! | `Leader` | returns the leader's key and value once |
+//! | `Observe` | streams the leader's key and value, now and after each change |
 
 use super::kv;
 use super::queue::{Candidate, Queue, proclamation, resignation};
@@ -7,6 +17,7 @@ use crate::service::context::{Context, Halt, Handled, Next, Reply, Resource, Str
 use crate::service::error::Error;
 use crate::store::{Version, messages};
 
+/// Enters the caller as a candidate, and responds once it is the leader. The response identifies the caller's key, which `Proclaim` and `Resign` need.
 pub(crate) fn campaign(
     request: &pb::CampaignRequest,
     _: &mut Context<'_>,
@@ -16,6 +27,7 @@ pub(crate) fn campaign(
     Ok(Reply::Stream(Box::new(Candidate::new(name, lease, Some(value), respond))))
 }
 
+/// Publishes a new value without a new election. Fails if the caller's key was deleted or recreated since its campaign.
 pub(crate) fn proclaim(
     request: &pb::ProclaimRequest,
     cx: &mut Context<'_>,
@@ -28,6 +40,7 @@ pub(crate) fn proclaim(
     Ok(pb::ProclaimResponse { header: response.header })
 }
 
+/// Gives up leadership by deleting the caller's key. Succeeds without effect if that key was deleted or recreated since the campaign.
 pub(crate) fn resign(
     request: &pb::ResignRequest,
     cx: &mut Context<'_>,
@@ -36,6 +49,7 @@ pub(crate) fn resign(
     Ok(pb::ResignResponse { header: kv::commit_txn(&resignation(own), cx)?.header })
 }
 
+/// Returns the key and value of the current leader, or fails if the election has no candidate.
 pub(crate) fn leader(
     request: &LeaderRequest,
     cx: &mut Context<'_>,
@@ -43,6 +57,7 @@ pub(crate) fn leader(
     observer(request, false, cx)
 }
 
+/// Streams the key and value of the current leader, and then each new value and each new leader.
 pub(crate) fn observe(
     request: &LeaderRequest,
     cx: &mut Context<'_>,
@@ -50,6 +65,7 @@ pub(crate) fn observe(
     observer(request, true, cx)
 }
 
+/// Waits for a read index, and then starts the stream that serves both `Leader` and `Observe`. `Leader` needs a stream too, because the search for the oldest key may take several time slices.
 fn observer(
     request: &LeaderRequest,
     follows: bool,
@@ -64,41 +80,58 @@ fn observer(
     })))
 }
 
+/// Finds the leader of an election and sends its key and value: once for `Leader`, and after each change for `Observe`.
 struct Observer {
+    /// The keys of the election's candidates.
     queue: Queue,
-    /// False to end after the first response.
+    /// True for `Observe`, which keeps sending changes. False for `Leader`, which ends after one response.
     follows: bool,
-    /// The leader's version in the last response, until that leader is gone.
+    /// The version of the leader's key in the last response. `None` before the first response and after that key was deleted, when the leader must be searched for.
     sent: Option<Version>,
-    /// The version that waits for its budget.
+    /// The next version to send, while the call waits for the memory budget of its response.
     unsent: Option<Version>,
 }
 
 impl Observer {
-    /// Waits for the leader's next value, or for the next leader.
+    /// Returns the next version of a leader's key to send: the next value of the known leader, or else the key of a new leader. Suspends the call if there is none yet.
     fn next_version(&mut self, cx: &mut Context<'_>) -> Handled<Version> {
         cx.whole_store()?;
+
+        // Register a watcher before reading, so that any later change wakes the call. It covers the leader's key, or all candidates if no leader is known. A search that is still running keeps the watcher from its start.
         if !self.queue.is_searching() {
             self.queue.reset(cx);
             self.queue.watch(self.sent.as_ref().map(Version::key), cx);
         }
-        let Some(sent) = &self.sent else {
-            return self.queue.find(None, cx)?.ok_or_else(|| match self.follows {
-                false => Error::NoElectedLeader.into(),
-                true if cx.watchers.has_woken(cx.id) => Halt::Turn,
-                true => Halt::Idle(None),
-            });
-        };
+
+        let Some(sent) = &self.sent else { return self.find_leader(cx) };
+
         let store = cx.replica.store();
-        if store.get(sent.key()).is_some_and(|present| present.revision() == sent.revision()) {
+        let is_unchanged =
+            store.get(sent.key()).is_some_and(|current| current.revision() == sent.revision());
+        if is_unchanged {
             return Err(Halt::Idle(None));
         }
+
+        // Take the version that follows the sent one, rather than the newest, so that the client sees every value that is still in the history.
         match store.version_from(sent.key(), sent.revision().next()) {
+            // The same creation revision means that the same leader has proclaimed a new value.
             Some(next) if next.item().created == sent.item().created => Ok(next.clone()),
+            // The leader's key was deleted. Search for the new leader in the next time slice.
             _ => {
                 self.sent = None;
                 Err(Halt::Turn)
             }
+        }
+    }
+
+    /// Searches for the oldest key of the election, which is the leader's. If there is no candidate, `Leader` fails and `Observe` waits for one.
+    fn find_leader(&mut self, cx: &mut Context<'_>) -> Handled<Version> {
+        match self.queue.find(None, cx)? {
+            Some(leader) => Ok(leader),
+            None if !self.follows => Err(Error::NoElectedLeader.into()),
+            // A key changed during the search, and its watcher will not wake the call again. So search once more instead of waiting.
+            None if cx.watchers.has_woken(cx.id) => Err(Halt::Turn),
+            None => Err(Halt::Idle(None)),
         }
     }
 }
@@ -106,11 +139,15 @@ impl Observer {
 impl Stream<LeaderRequest, LeaderResponse> for Observer {
     fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<LeaderResponse>> {
         if self.unsent.is_none() {
+            // The client has taken the previous response, so its memory is free again.
             cx.release(Resource::EventBytes);
             self.unsent = Some(self.next_version(cx)?);
         }
+
+        // If the call must wait for this budget, the version stays in `unsent` for the next run.
         cx.reserve(Resource::EventBytes, self.unsent.iter().map(Version::payload_bytes).sum())?;
         self.sent = self.unsent.take();
+
         let kv = messages(self.sent.as_slice(), true).pop();
         let response = LeaderResponse { header: Some(cx.replica.header()), kv };
         Ok(if self.follows { Next::More(response) } else { Next::Last(response) })

@@ -1,4 +1,4 @@
-//! `grpc.health.v1.Health`.
+//! Handles `grpc.health.v1.Health`, the standard health checks of gRPC.
 
 use super::reflection;
 use crate::proto::grpc::health::v1::health_check_response::ServingStatus;
@@ -6,10 +6,10 @@ use crate::proto::grpc::health::v1::{HealthCheckRequest, HealthCheckResponse};
 use crate::service::context::{Context, Halt, Handled, Next, Reply, Resource, Stream};
 use crate::service::error::{Error, Overload};
 
-/// The interval at which a watch looks for a change.
+/// The interval at which a health watch polls the server's status for a change.
 const WATCH_INTERVAL_MS: u64 = 500;
 
-/// The question that a service name of the health protocol stands for.
+/// The condition that a health check tests. The service name in the request selects it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Probe {
     /// `"liveness"` and `"startup"`: the process has recovered and runs. Needs no quorum.
@@ -63,9 +63,9 @@ fn response(probe: Option<Probe>, cx: &Context<'_>) -> HealthCheckResponse {
     HealthCheckResponse { status: status.into() }
 }
 
-/// Sends the health now and at each change.
+/// Sends the health status at once, and again at each change.
 struct Watch {
-    /// `None` for an unknown name. The protocol keeps such a call open.
+    /// `None` if the service name is unknown. The health protocol requires such a call to stay open.
     probe: Option<Probe>,
     sent: Option<HealthCheckResponse>,
 }

@@ -1,11 +1,10 @@
-//! Lists keys and waits for their changes: `GET /kv/KEY` with `prefix` or `since`.
+//! Lists keys, and long-polls for their changes: `GET /kv/KEY` with `prefix` or `since`.
 //!
 //! ```text
 //!   read index ──> with `since`: a watcher, until its first event or the timeout ──> one page
 //! ```
 //!
-//! The response is a state, not an event. So a lost history only ends the wait, and nothing is kept
-//! between requests. That state is at least as new as the read index, so it needs no second one.
+//! The response contains the current state of the keys, not events. So compacted history merely ends the wait early, and the server keeps nothing between requests. The state after the wait is at least as new as the read index, so no second read index is needed.
 
 use bytes::{Buf, BufMut, Bytes};
 use prost::Message;
@@ -21,9 +20,9 @@ use crate::types::{Format, Revision};
 
 /// The most keys of a page.
 const PAGE_KEYS: u64 = 10_000;
-/// The most bytes of a page with several keys.
+/// The maximum size of a page. A page with a single key may be larger.
 const PAGE_BYTES: usize = 1 << 20;
-/// The bytes of an item beside its key and value: its revision, and their lengths.
+/// The bytes that an encoded item takes in addition to its key and value: the revision and the two lengths.
 const ITEM_BYTES: usize = 16;
 
 /// A read of one key, or of a page of a prefix.
@@ -37,13 +36,13 @@ pub struct KeysRequest {
     pub(in crate::service) keys_only: bool,
     #[prost(uint64, optional, tag = "4")]
     pub(in crate::service) limit: Option<u64>,
-    /// The revision of the first page, on a later one.
+    /// When requesting a later page, the revision at which the first page was read.
     #[prost(uint64, optional, tag = "5")]
     pub(in crate::service) revision: Option<u64>,
-    /// The first key of a later page, without the prefix.
+    /// When requesting a later page, the key at which it starts, without the prefix.
     #[prost(bytes = "bytes", tag = "6")]
     pub(in crate::service) from: Bytes,
-    /// The revision that the client has seen, or 0 if it does not wait.
+    /// The request waits for a change after this revision. With 0, it does not wait.
     #[prost(uint64, tag = "7")]
     pub(in crate::service) since: u64,
     #[prost(uint64, tag = "8")]
@@ -53,12 +52,12 @@ pub struct KeysRequest {
     pub(in crate::service) is_stale: bool,
 }
 
-/// Keys at one revision.
+/// A page of keys, all read at the same revision.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct KeysResponse {
     #[prost(uint64, tag = "1")]
     pub(in crate::service) revision: u64,
-    /// See [`KeyItems`].
+    /// The encoded keys and values. [`KeyItems`] decodes them.
     #[prost(bytes = "bytes", tag = "2")]
     pub(in crate::service) items: Bytes,
     /// The first key of the next page, or empty on the last one.
@@ -66,8 +65,7 @@ pub struct KeysResponse {
     pub(in crate::service) next: Bytes,
 }
 
-/// The key, value and `mod_revision` of each item of a page. They share one buffer, so the size of a
-/// response is also its memory.
+/// Iterates over the key, value and `mod_revision` of each item of a page. All items share one buffer, so the size of a response equals its memory use.
 #[derive(Debug)]
 pub struct KeyItems(pub(in crate::service) Bytes);
 
@@ -85,7 +83,7 @@ impl Iterator for KeyItems {
 }
 
 impl KeysRequest {
-    /// Returns the keys of all pages, as the `key` and `range_end` of a range.
+    /// Returns the range that the request covers across all its pages, as etcd's `key` and `range_end`.
     pub(in crate::service) fn bounds(&self) -> [Vec<u8>; 2] {
         if !self.is_prefix {
             return [self.key.to_vec(), Vec::new()];
@@ -107,10 +105,11 @@ pub(crate) fn read(
     Ok(Reply::Stream(Box::new(KeysRead { request: request.clone(), waiter, page: None })))
 }
 
+/// Waits for a change if the request has `since`, and then reads one page.
 struct KeysRead {
     request: KeysRequest,
     waiter: Option<Waiter>,
-    /// A page that needs further turns.
+    /// The partly read page, if it needs more time slices.
     page: Option<PartialPage>,
 }
 
@@ -123,17 +122,18 @@ impl Stream<KeysRequest, KeysResponse> for KeysRead {
             self.close(cx);
         }
 
-        // Each early return drops the page, so a call that waits for its budget holds no keys.
+        // The page is taken out of `self`, so each early return drops it. A call that waits for its budget thus holds no keys.
         let store = cx.replica.store();
         let request = &self.request;
         let PartialPage { mut scan, mut items } =
             self.page.take().unwrap_or_else(|| PartialPage::new(request, store.revision()));
         let add = |version: &Version| items.add(version, request);
         let is_last = match store.scan(&mut scan, cx.shared.limits.turn_keys, add) {
-            // A first page starts again after a compaction.
+            // The revision was compacted during the scan. A first page can simply start again at the current revision.
             Err(_) if request.revision.is_none() => return Err(cx.poll_or(Error::ReadEnded)),
             scanned => scanned?,
         };
+
         if !is_last && !items.is_full {
             cx.reserve(Resource::ResponseBytes, PAGE_BYTES.max(items.encoded.len()))?;
             self.page = Some(PartialPage { scan, items });
@@ -155,7 +155,7 @@ impl Stream<KeysRequest, KeysResponse> for KeysRead {
     }
 }
 
-/// A wait for the first change after a revision.
+/// A watcher that waits for the first change after a revision, and the deadline of that wait.
 struct Waiter {
     slot: Slot,
     cursor: Cursor,
@@ -164,13 +164,12 @@ struct Waiter {
 }
 
 impl Waiter {
-    /// Returns `None` if the store cannot show that the client's state is the present one.
+    /// Starts waiting for a change after the revision `since`. Returns `None`, so that the call responds at once, if the history cannot show whether the client's state is still current.
     fn begin(request: &KeysRequest, cx: &mut Context<'_>) -> Result<Option<Waiter>, Error> {
         let store = cx.replica.store();
         let present = store.revision();
 
-        // A client may pass a key's ETag, which stays old while the history moves on. Only an equal one
-        // proves that the client has the value: a restore can bring back an older value.
+        // A client may pass a key's ETag as `since`, and that revision can be older than the kept history. If it equals the key's revision, the client has the current value. A higher one proves nothing, because a restore can bring back an older value.
         let is_current = !request.is_prefix
             && store.get(&request.key).is_some_and(|found| found.revision().0 == request.since);
         let since = if is_current { present } else { Revision(request.since) };
@@ -195,7 +194,7 @@ impl Waiter {
         }))
     }
 
-    /// Waits until a key has changed, its events are lost, or the time is over.
+    /// Waits until a watched key has changed, the needed history is compacted, or the timeout expires.
     fn wait(&mut self, cx: &mut Context<'_>) -> Handled<()> {
         if cx.now_ms >= self.until_ms {
             return Ok(());
@@ -204,7 +203,7 @@ impl Waiter {
         if let Some(slot) = cx.watchers.take_woken(cx.id).pop() {
             self.cursor.reach(cx.watchers.next(slot));
 
-            // One event is enough.
+            // The first event ends the wait, so stop reading after one byte.
             let allowance = &mut Allowance { visits: cx.shared.limits.turn_keys, bytes: 1 };
             let store = cx.replica.store();
             let filter = &cx.watchers[slot].filter;
@@ -237,17 +236,17 @@ impl PartialPage {
     }
 }
 
-/// Writes what [`KeyItems`] reads.
+/// Encodes the items of a page in the format that [`KeyItems`] decodes.
 #[derive(Default)]
 struct ItemWriter {
     encoded: Vec<u8>,
     count: u64,
-    /// A key was declined for lack of room.
+    /// True if a key was left out because the page is full.
     is_full: bool,
 }
 
 impl ItemWriter {
-    /// Returns false if the page has no room for the key.
+    /// Appends a key to the page. Returns false if the page is full.
     fn add(&mut self, version: &Version, request: &KeysRequest) -> bool {
         let value = if request.keys_only { &[] } else { version.value() };
         let bytes = self.encoded.len() + ITEM_BYTES + version.key().len() + value.len();

@@ -1,7 +1,7 @@
-//! Keys that expire: `PUT /kv/KEY?ttl` and `POST /kv/KEY?renew`. Their clients never see a lease.
+//! Handles keys that expire: `PUT /kv/KEY?ttl` and `POST /kv/KEY?renew`. Each such key has a lease, which its client never sees.
 //!
 //! ```text
-//!   put     grant ──> transaction ── refused ──> revoke
+//!   put     grant ──> transaction ── rejected ──> revoke
 //!             ^
 //!             └───────────────────────────────┐ the lease is gone
 //!           or: renew the key's own lease ──> transaction
@@ -9,15 +9,11 @@
 //!   renew   read index ──> renew the key's lease ──> check that the key still has it
 //! ```
 //!
-//! A revocation deletes the key, so it follows only a certain failure. After an unknown outcome, the
-//! lease expires by itself. A lease that has had a key is never revoked: `mokv undo` needs it, and
-//! another put may be about to use it.
+//! Revoking a lease deletes its key, so a new lease is revoked only if the put has definitely failed. After an unknown outcome, the lease is left to expire. A lease that has had a key is never revoked: `mokv undo` needs it, and another put may be about to use it.
 //!
-//! With another `ttl`, or after a delete, the key gets a new lease. The old one takes memory until it expires, which
-//! `mokv du` shows. A put whose precondition is already false renews nothing, and no put keeps a lease that another key shares.
+//! A key gets a new lease if its `ttl` changes, or after a delete. The old lease takes memory until it expires, which `mokv du` shows. A put whose precondition is already false renews nothing, and no put reuses a lease that another key shares.
 //!
-//! A key that is rewritten keeps its lease, or each put would leave an empty one until its expiry. It must
-//! not keep a lease of a client, which that client may renew or revoke. The id tells the two apart:
+//! Otherwise a rewritten key keeps its lease, because each put would leave an empty lease behind until its expiry. But a put must not reuse a lease that a client has granted, since that client may renew or revoke it. The leases of this module are recognized by their ids:
 //!
 //! ```text
 //!   | 0 | 1 | serial number | CRC-32 of that number and the key, truncated |
@@ -45,7 +41,7 @@ const CHECKSUM_BITS: u32 = 24;
 /// A put that gets a lease of its own.
 #[derive(Clone, PartialEq, Message)]
 pub struct PutTtlRequest {
-    /// One branch has the put, and the other is empty.
+    /// The put with its preconditions. One branch of the transaction has the put, and the other is empty.
     #[prost(message, required, tag = "1")]
     pub(in crate::service) txn: TxnRequest,
     #[prost(int64, tag = "2")]
@@ -71,7 +67,7 @@ impl PutTtlRequest {
         self.put().map_or(&[], |put| &put.key)
     }
 
-    /// Returns the revisions of the preconditions. Each compare is true if the key has another one.
+    /// Returns the revisions that the preconditions name. Each compare is true if the key's `mod_revision` differs from its revision.
     fn compared_revisions(&self) -> impl Iterator<Item = u64> {
         self.txn.compare.iter().filter_map(|compare| match compare.target_union {
             Some(TargetUnion::ModRevision(revision)) => Some(revision.cast_unsigned()),
@@ -79,8 +75,9 @@ impl PutTtlRequest {
         })
     }
 
-    /// Returns the key's lease, if the put may keep it. A put that is going to be refused must renew
-    /// nothing: the losers of an election would keep the key of a dead leader alive.
+    /// Returns the key's current lease if the put may renew and reuse it.
+    ///
+    /// A put that will be rejected must not renew the lease. Otherwise the failed attempts of an election's losers would keep the key of a dead leader alive.
     fn reusable_lease(&self, cx: &Context<'_>) -> Option<i64> {
         let store = cx.replica.store();
         let present = store.get(self.key())?.item();
@@ -90,6 +87,7 @@ impl PutTtlRequest {
             && lease.ttl_s.cast_signed() == self.ttl_s.max(Limits::MIN_TTL_S)
             && store.leased_keys(lease.id).nth(1).is_none();
 
+        // Predict whether the put will pass its preconditions, the quotas and the alarms.
         let is_listed = self.compared_revisions().any(|revision| revision == present.revision.0);
         let branch = if is_listed { &self.txn.failure } else { &self.txn.success };
         let alarms = cx.replica.alarms();
@@ -114,7 +112,7 @@ impl PutTtlRequest {
     }
 }
 
-/// Returns the id of a lease that is made for `key`. It has the low bits of `serial`.
+/// Returns the id for a lease of `key`, from the low bits of `serial` and a checksum that ties the id to the key.
 fn lease_id(serial: i64, key: &[u8]) -> i64 {
     let serial = 1 << SERIAL_BITS | serial & ((1 << SERIAL_BITS) - 1);
 
@@ -130,7 +128,7 @@ pub(crate) fn put(
 ) -> Handled<Reply<PutTtlRequest, TxnResponse>> {
     txn_admission::check(&request.txn_with(i64::MAX), cx.shared.limits.txn)?;
 
-    // The client has its ETag from a member that is ahead of this one.
+    // If a precondition names a revision that is not applied here, the client got its ETag from a member that is further ahead. Catch up first.
     let applied = cx.replica.store().revision().0;
     if request.compared_revisions().any(|revision| revision > applied) {
         cx.read(false)?;
@@ -141,7 +139,7 @@ pub(crate) fn put(
     Ok(Reply::Stream(Box::new(LeasedPut { request: request.clone(), stage })))
 }
 
-/// Responds with false if the key has no lease.
+/// Renews the lease of a key. The response is false if the key has no lease.
 pub(crate) fn renew(
     request: &RenewKeyRequest,
     cx: &mut Context<'_>,
@@ -150,20 +148,22 @@ pub(crate) fn renew(
     Ok(Reply::Stream(Box::new(KeyRenewal { key: request.key.clone(), logged: None })))
 }
 
+/// Runs the steps of a put with a TTL: gets or renews a lease, writes the key, and revokes a new lease if the write fails.
 struct LeasedPut {
     request: PutTtlRequest,
     stage: PutStage,
 }
 
-/// Each number is the id of the lease.
+/// The current step of a put with a TTL. The `i64` in a variant is the id of the lease.
 enum PutStage {
+    /// Renews the key's existing lease.
     Renewing(i64),
     /// Writes with the renewed lease.
     Rewriting(i64),
     Granting,
     /// Writes with the granted lease.
     Writing(i64),
-    /// Has the refusal, for the client.
+    /// Revokes the new lease after a rejected write. Holds the result that the client then gets.
     Revoking(i64, Result<TxnResponse, Error>),
     Done,
 }
@@ -177,7 +177,7 @@ impl LeasedPut {
     fn grant(&mut self, cx: &mut Context<'_>) -> Handled<Next<TxnResponse>> {
         let id = lease_id(cx.replica.choose_id(), self.request.key());
         match lease::grant(&LeaseGrantRequest { ttl: self.request.ttl_s, id }, cx) {
-            // Another process has used this serial number.
+            // Another process has already used this serial number, so try the next one.
             Err(Halt::Fail(Error::Store(StoreError::LeaseExists))) => self.grant(cx),
             granted => self.enter(PutStage::Writing(granted?.id), cx),
         }
@@ -233,7 +233,7 @@ impl Stream<PutTtlRequest, TxnResponse> for LeasedPut {
         }
     }
 
-    /// Revokes the lease of a call that its client, the guard or the replica has ended before the put.
+    /// Revokes the newly granted lease if the call ends without a successful put, for example because it was cancelled, denied or failed.
     fn close(&mut self, cx: &mut Context<'_>) {
         let result = cx.progress.applied.as_ref().map(|applied| &applied.result);
         let id = match (&self.stage, result) {
@@ -242,25 +242,26 @@ impl Stream<PutTtlRequest, TxnResponse> for LeasedPut {
             (PutStage::Writing(id), Some(Ok(Effect::Txn(txn)))) if txn.responses.is_empty() => *id,
             (PutStage::Writing(id), Some(Err(_))) | (PutStage::Revoking(id, _), _) => *id,
             (PutStage::Renewing(_), _) => {
-                // The record of the call must not take the renewal for the put.
+                // Clear the renewal's result, or the call's record would report the put as executed.
                 cx.progress.applied = None;
                 return;
             }
             _ => return,
         };
 
-        // The record of the call must not take the grant for the put.
+        // Clear the grant's result, or the call's record would report the put as executed.
         cx.progress.applied = None;
 
-        // No claim has this id: `choose_id` counts up from a number below 2^62.
+        // The revocation is retried like the withdrawal of a lock's claim, with the lease id as the claim id. These cannot collide: this lease id has bit 62 set, and `choose_id` counts up from below 2^62.
         let revoke = Some(Command::Lease(LeaseCommand::Revoke(id)));
         cx.shared.claims.borrow_mut().close(id.cast_unsigned(), revoke, cx.replica, cx.now_ms);
     }
 }
 
+/// Renews the lease of a key, and then checks that the key still has that lease.
 struct KeyRenewal {
     key: Bytes,
-    /// The lease in the last command.
+    /// The lease that the last proposed renewal names. `None` before the first renewal.
     logged: Option<i64>,
 }
 
@@ -271,7 +272,7 @@ impl Stream<RenewKeyRequest, bool> for KeyRenewal {
             cx.commit(|_| Ok(Command::Lease(LeaseCommand::Renew([id].into()))))?;
         }
 
-        // The key may have expired before the renewal, or have got another lease.
+        // The key may have expired before the renewal was applied, or may have another lease by now.
         let id = cx.replica.get(&self.key).ok_or(Error::KeyNotFound)?.item().lease;
         if cx.replica.store().lease(id).is_none() {
             return Ok(Next::Last(false));

@@ -1,7 +1,6 @@
-//! `etcdserverpb.KV`, except for `Range`.
+//! Handles `etcdserverpb.KV`, except for `Range`.
 //!
-//! Every write of this API is a transaction. Plain puts and deletes are logged as those of `api.KV`,
-//! which are smaller.
+//! Every write of this API is logically a transaction. Puts and deletes of one key without options are logged as the smaller commands that `api.KV` uses.
 
 use super::assembly::max_memory_bytes;
 use super::large_txn::{LargeDelete, LargeQuery};
@@ -23,7 +22,7 @@ pub(crate) fn put(request: &pb::PutRequest, cx: &mut Context<'_>) -> Handled<pb:
     Ok(put_response(header, effect))
 }
 
-/// Returns the command of a valid put that needs no transaction.
+/// Returns the compact command for a valid put without options, or `None` if the put needs a transaction.
 pub(crate) fn plain_put(request: &pb::PutRequest, limits: TxnLimits) -> Option<Command> {
     let pb::PutRequest { key, value, lease, prev_kv, ignore_value, ignore_lease } = request;
     let has_options = *lease != 0 || *prev_kv || *ignore_value || *ignore_lease;
@@ -33,7 +32,7 @@ pub(crate) fn plain_put(request: &pb::PutRequest, limits: TxnLimits) -> Option<C
     is_plain.then(|| Command::Set { key: key.clone(), value: value.clone() })
 }
 
-/// Returns the command of a valid put whose options concern only its lease. It reads no value, so it needs no budget.
+/// Returns the command for a valid put whose only options concern its lease. Such a put reads no value, so it needs no budget.
 pub(crate) fn leased_put(request: &pb::PutRequest, limits: TxnLimits) -> Option<Command> {
     if request.prev_kv || request.ignore_value {
         return None;
@@ -76,7 +75,7 @@ pub(crate) fn commit_delete(
     Ok(delete_response(header, effect))
 }
 
-/// Returns the command of a valid delete that needs no transaction.
+/// Returns the compact command for a valid delete of one key without options, or `None` if the delete needs a transaction.
 pub(crate) fn plain_delete(request: &pb::DeleteRangeRequest) -> Option<Command> {
     let pb::DeleteRangeRequest { key, range_end, prev_kv } = request;
     let is_plain = !prev_kv && range_end.is_empty() && is_storable(key);
@@ -107,7 +106,7 @@ pub(crate) fn txn(
     }
 }
 
-/// Answers a transaction that only reads.
+/// Serves a read-only transaction from the store, without writing to the log.
 fn query(
     request: &TxnRequest,
     cx: &mut Context<'_>,
@@ -115,12 +114,14 @@ fn query(
     let limits = &cx.shared.limits;
     check(request, limits.txn)?;
     cx.read(is_serializable(request))?;
+
     let estimate = estimate(request, 4 * limits.turn_keys, cx)?;
     cx.reserve(
         Resource::ResponseBytes,
         estimate.map_or_else(|| max_memory_bytes(cx), |it| it.bytes),
     )?;
-    // A key costs a unit to find, and one to copy.
+
+    // Run a small transaction within this time slice. Each key costs one unit of work to find, and one to copy.
     if estimate.is_some_and(|it| 2 * it.keys <= limits.turn_keys)
         && let Some(response) =
             cx.replica.reader().query_at_once(request.clone(), limits.turn_keys)?
@@ -128,10 +129,11 @@ fn query(
         let header = Some(cx.header_at(cx.replica.store().revision()));
         return Ok(Parted::Whole(TxnResponse { header, ..response }).into());
     }
+
     Ok(Reply::Stream(Box::new(LargeQuery::new(request.clone(), cx))))
 }
 
-/// Waits until the call's own transaction is applied.
+/// Commits the transaction of a `Txn` call, and waits until it is applied. Uses the encoding from the call's envelope if there is one.
 fn commit_request(request: &TxnRequest, cx: &mut Context<'_>) -> Handled<TxnResponse> {
     if cx.progress.is_txn_encoded && cx.progress.applied.is_none() {
         admit(request, cx)?;
@@ -147,7 +149,7 @@ pub(crate) fn commit_txn(request: &TxnRequest, cx: &mut Context<'_>) -> Handled<
 }
 
 pub(crate) fn txn_response(header: ResponseHeader, effect: Effect) -> Result<TxnResponse, Error> {
-    // Only a faulty leader reports a transaction as a write of the first format.
+    // A transaction always has a `Txn` effect, unless a faulty leader has reported the result in the oldest format.
     let Effect::Txn(response) = effect else { return Err(Error::OutcomeUnknown) };
     Ok(TxnResponse { header: Some(header), ..*response })
 }
@@ -161,7 +163,7 @@ pub(crate) fn compact(
         if !cx.replica.has_caught_up() {
             cx.read(false)?;
         }
-        // Without a user, it would pass as the leader's own compaction, which needs no right.
+        // Always attach a user. A command without one counts as the leader's automatic compaction, and would skip the permission check.
         Ok(Command::Compact(revision).by(UserId::NOBODY))
     })?;
     Ok(pb::CompactionResponse { header: Some(header) })
@@ -172,8 +174,7 @@ fn single(operation: Request) -> TxnRequest {
     TxnRequest { success: vec![RequestOp { request: Some(operation) }], ..TxnRequest::default() }
 }
 
-/// Returns whether all operations are serializable ranges. etcd answers those without a quorum.
-/// Compares alone stay linearizable here.
+/// Returns whether all operations of a transaction are serializable ranges, which etcd serves without a quorum. In mökv, a transaction that has only compares stays linearizable.
 pub(crate) fn is_serializable(request: &TxnRequest) -> bool {
     let mut operations = request.success.iter().chain(&request.failure).peekable();
     operations.peek().is_some()

@@ -1,15 +1,14 @@
-//! Serves transactions that return more keys than apply allows, under the limits of a plain range.
+//! Serves transactions that return more keys than apply allows. Only the limits of a plain range apply to them.
 //!
-//! Both kinds first get their response without those keys, and then read the keys at a held revision:
+//! There are two kinds. Both first get their response without the keys, and then read the keys at a revision that the store holds for them:
 //!
 //! ```text
 //!   only reads             the store chooses the branches     ──> the ranges at that revision
-//!   deletes with prev_kv   apply refuses it, without effect;
+//!   deletes with prev_kv   apply rejects it, without effect;
 //!                          it is logged again without prev_kv ──> the ranges at the revision before it
 //! ```
 //!
-//! Apply then checks no right to read. The guard checks the client's own request before each turn, and so
-//! before the proposal and before each part.
+//! Without `prev_kv`, apply does not check the permission to read. That is safe because `guard.rs` checks the client's original request before each time slice, and so before the proposal and before each chunk.
 
 use prost::Message;
 
@@ -26,19 +25,19 @@ use crate::service::response::{KVS, Parted};
 use crate::store::{Deleted, Effect, Estimate, Hold, Query, Reader, StoreError, deletes_own_put};
 use crate::types::Revision;
 
-/// The numbers of fields in `TxnResponse`, `ResponseOp` and `DeleteRangeResponse`.
+/// The protobuf field numbers in `TxnResponse`, `ResponseOp` and `DeleteRangeResponse`.
 const RESPONSES: u8 = 3;
 const RESPONSE_RANGE: u8 = 1;
 const RESPONSE_DELETE_RANGE: u8 = 3;
 const RESPONSE_TXN: u8 = 4;
 const PREV_KVS: u8 = 3;
 
-/// A transaction that only reads. It starts over if its versions are freed before its first part.
+/// Serves a large read-only transaction. If the store frees its versions before the first chunk is sent, it starts over at the current revision.
 pub(super) struct LargeQuery {
     request: TxnRequest,
     query: Query,
     hold: Hold,
-    /// `None` until the branches are chosen.
+    /// The chunked response. `None` until the compares are evaluated and the branches chosen.
     assembly: Option<Assembly>,
 }
 
@@ -82,40 +81,41 @@ impl Stream<TxnRequest, Parted<TxnResponse>> for LargeQuery {
     }
 }
 
-/// A transaction whose deletes return too many keys for apply.
+/// Serves a transaction whose deletes have `prev_kv` and return more keys than apply allows.
 pub(super) struct LargeDelete {
     request: TxnRequest,
-    /// The same without `prev_kv` in its deletes.
+    /// The transaction that is logged: `request` without `prev_kv` in its deletes.
     logged: TxnRequest,
-    /// The client sent only the delete, and gets a `DeleteRangeResponse`.
+    /// True if the call is a `DeleteRange` and not a `Txn`, so that its response is a `DeleteRangeResponse`.
     is_bare: bool,
-    /// It begins before the proposal, because a compaction may be applied together with the delete.
+    /// Keeps the deleted versions readable. It is taken before the proposal, because a compaction may be applied together with the delete.
     hold: Option<Hold>,
     assembly: Assembly,
 }
 
 impl LargeDelete {
-    /// Takes over a transaction that has failed with [`StoreError::LargeTxn`], if that can help.
+    /// Prepares to retry, without `prev_kv`, a transaction that failed with [`StoreError::LargeTxn`]. Fails if that cannot give the correct response.
     pub(super) fn new(
         request: TxnRequest,
         is_bare: bool,
         cx: &Context<'_>,
     ) -> Handled<LargeDelete> {
         let mut logged = request.clone();
-        // The revision before the transaction lacks a value that it puts and then deletes.
+        // The deleted keys are read at the revision before the transaction. That would miss a value that the transaction itself puts and then deletes.
         if !clear_prev_kv(&mut logged) || deletes_own_put(&request) {
             return Err(StoreError::LargeTxn.into());
         }
-        // The transport would refuse the response only after the delete.
+        // Fail now: a pipeline would reject the large response only after the keys were deleted.
         if cx.progress.is_pipelined {
             return Err(Error::RangeTooLarge(cx.shared.limits.txn.message_bytes()).into());
         }
         Ok(LargeDelete { request, logged, is_bare, hold: None, assembly: Assembly::default() })
     }
 
+    /// Commits the transaction without `prev_kv`, and then prepares the response that reads the deleted keys.
     fn commit(&mut self, cx: &mut Context<'_>) -> Handled<()> {
         let (header, effect) = cx.commit(|cx| {
-            // A waiting call holds no versions.
+            // Release the hold of an earlier attempt, so that the call pins no history while it waits for a budget.
             self.hold.take().inspect(|hold| cx.replica.reader().release(hold));
             let command = txn_admission::command(self.logged.clone(), cx)?;
             cx.reserve(Resource::ResponseBytes, max_memory_bytes(cx).max(Estimate::MOST.bytes))?;
@@ -124,11 +124,13 @@ impl LargeDelete {
             Ok(command)
         })?;
         let Effect::Txn(mut response) = effect else { return Err(Error::OutcomeUnknown.into()) };
+
         let at = Revision(header.revision.cast_unsigned());
         let header = Some(header);
         cx.progress.executed_at = Some(at);
         cx.release(Resource::TxnKeys);
         self.hold.iter().for_each(|hold| cx.replica.reader().exempt(hold, at));
+
         let mut outline = Outline::default();
         if self.is_bare
             && let Some(Request::RequestDeleteRange(delete)) = &self.request.success[0].request
@@ -148,14 +150,14 @@ impl<Q, M> Stream<Q, Parted<M>> for LargeDelete {
     fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<Parted<M>>> {
         let Some(at) = cx.progress.executed_at else {
             self.commit(cx)?;
-            // The guard skips the run that has the result of a commit.
+            // Yield before sending keys. The permission check is skipped in the run that receives the result of a commit.
             return Err(Halt::Turn);
         };
         let store = cx.replica.store();
         if !self.hold.as_ref().is_some_and(|hold| store.is_held(hold)) {
             return Err(Error::ReadEnded.into());
         }
-        // In an earlier format, the leader reports the result before this member has applied it.
+        // With an earlier store format, the leader may report the result before this member has applied the write.
         if store.revision() < at {
             return Err(cx.poll_or(Error::NotCaughtUp));
         }
@@ -171,7 +173,7 @@ impl<Q, M> Stream<Q, Parted<M>> for LargeDelete {
     }
 }
 
-/// Clears `prev_kv` in all deletes. Returns whether one had it.
+/// Clears `prev_kv` in all deletes, including nested ones. Returns whether any delete had it set.
 fn clear_prev_kv(request: &mut TxnRequest) -> bool {
     let mut had_any = false;
     for operation in request.success.iter_mut().chain(&mut request.failure) {
@@ -184,9 +186,10 @@ fn clear_prev_kv(request: &mut TxnRequest) -> bool {
     had_any
 }
 
-/// The pieces of a response, with a read in each place where it lacks keys.
+/// Builds the outline of a chunked response: the encoded fields, with a range to read wherever keys are missing.
 #[derive(Default)]
 struct Outline {
+    /// True if the results of ranges are empty placeholders, whose keys must still be read.
     lacks_ranges: bool,
     pieces: Vec<Piece>,
     deleted: Deleted,
@@ -226,7 +229,7 @@ impl Outline {
     fn add_delete(&mut self, request: &DeleteRangeRequest, response: &DeleteRangeResponse) {
         self.pieces.push(Piece::Fields(response.encode_to_vec()));
         let ranges = self.deleted.add(request).into_iter();
-        // A transaction without a change has no revision of its own, so the one before would be too old.
+        // Skip the read if nothing was deleted. The transaction may then have no revision of its own, and the previous revision would be too old.
         if request.prev_kv && response.deleted > 0 {
             self.pieces.extend(ranges.map(|request| Piece::Keys(Keys { tag: PREV_KVS, request })));
         }

@@ -1,4 +1,4 @@
-//! `etcdserverpb.Lease`. Renewals are logged like writes, so every member serves all calls.
+//! Handles `etcdserverpb.Lease`. Renewals go through the log like writes, so any member can serve all of these calls.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
@@ -13,17 +13,17 @@ use crate::service::response::Several;
 use crate::store::{AuthError, Effect, LeasedKeys, Use};
 use crate::types::{Command, LeaseCommand, UserId};
 
-/// The most responses of one turn. Together they are small.
+/// The maximum number of keep-alive responses that are sent in one time slice. Together they still count as a small response.
 const TURN_RESPONSES: usize = 128;
-/// The memory of a lease or a key in a list, beside the bytes of the key.
+/// The memory of one lease or key in a list, not counting the bytes of the key.
 const LISTED_BYTES: usize = 48;
-/// Checking the rights for a lease counts as visiting this many keys.
+/// Checking the permissions for a lease counts as visiting this many keys.
 const CHECK_KEYS: usize = 16;
-/// The most renewals of a stream that are deferred. More are worth a commit of their own.
+/// The maximum number of a stream's renewals that are deferred. A larger batch justifies a commit of its own.
 const MAX_DEFERRED: usize = 128;
-/// A renewal is deferred only if its lease has this much time left, beside that of a commit.
+/// A renewal is deferred only if its lease has this much time left, in addition to the time for a commit.
 const MIN_LEFT_MS: u64 = 1_000;
-/// A user holds few leases if they are less than one in this many parts of all.
+/// A user counts as holding few leases if it holds less than the total divided by this number.
 const SMALL_SHARE_PARTS: usize = 100;
 
 pub(crate) fn grant(
@@ -45,9 +45,9 @@ pub(crate) fn grant(
     Ok(pb::LeaseGrantResponse { header: Some(header), id, ttl, error: String::new() })
 }
 
-/// Checks that a user may take another lease. No quota counts leases, so these limits keep them from stopping the puts
-/// and locks of others. They need not be exact, so the client's own member checks them before the log. Grants in
-/// flight are not counted, which the headroom covers.
+/// Checks that `user` may be granted another lease.
+///
+/// Quotas do not count leases, so without these limits one user's leases could block the puts and locks of other users. The limits need not be exact, so the member that receives the call checks them before proposing. Grants in flight are not counted, but the limits leave headroom for them.
 fn check_share(user: UserId, cx: &Context<'_>) -> Result<(), Error> {
     let store = cx.replica.store();
     let count = store.leases().len();
@@ -57,12 +57,12 @@ fn check_share(user: UserId, cx: &Context<'_>) -> Result<(), Error> {
         return Err(Error::TooManyLeases);
     }
 
-    // Without users, a refusal stops the locks of all clients. Only a threat to their puts justifies that.
+    // Without access control, a rejection would block the locks of all clients. That is justified only if the memory is so full that their puts are at risk.
     if !store.auth().is_enabled() && !cx.replica.is_store_nearly_full() {
         return Ok(());
     }
 
-    // Over a hundred users could all hold few.
+    // Users with few leases get a higher limit, but still need one: more than a hundred users could each hold few.
     let max_bytes = cx.replica.max_memory_bytes() / if holds_few { 2 } else { 4 };
     (store.empty_lease_bytes() < max_bytes).ok_or(Error::TooManyEmptyLeases)
 }
@@ -116,7 +116,7 @@ fn describe(id: i64, cx: &Context<'_>) -> pb::LeaseTimeToLiveResponse {
 #[derive(Default)]
 struct KeyList {
     id: i64,
-    /// The version of the users and roles at the start of the search.
+    /// The version of the users and roles when the search began. The search restarts if it changes.
     auth_version: u64,
     search: Option<LeasedKeys>,
     response: pb::LeaseTimeToLiveResponse,
@@ -131,22 +131,25 @@ impl Stream<pb::LeaseTimeToLiveRequest, pb::LeaseTimeToLiveResponse> for KeyList
         if std::mem::replace(&mut self.auth_version, version) != version {
             self.close(cx);
         }
+
         let search = match &mut self.search {
             Some(search) => search,
             none => {
                 cx.rights()?.check_lease(Use::Read, self.id, cx.replica.store())?;
                 self.response = describe(self.id, cx);
-                // An imported key may name a lease that is gone.
+                // Return no keys for a missing lease. An imported key may still refer to its id.
                 if self.response.ttl < 0 {
                     return Ok(Next::Last(std::mem::take(&mut self.response)));
                 }
                 none.insert(cx.replica.reader().search_lease(self.id))
             }
         };
+
         let Some(is_complete) = cx.replica.store().search_lease_on(search, turn_keys) else {
             self.close(cx);
             return Err(cx.poll_or(Error::Overloaded(Overload::LeaseList)));
         };
+
         let bytes = search.key_bytes() + (search.count() + self.response.keys.len()) * LISTED_BYTES;
         if bytes > Limits::MAX_LISTED_BYTES {
             return Err(Error::TooManyLeasedKeys.into());
@@ -155,14 +158,16 @@ impl Stream<pb::LeaseTimeToLiveRequest, pb::LeaseTimeToLiveResponse> for KeyList
             cx.reserve(Resource::ResponseBytes, Limits::MAX_LISTED_BYTES)?;
             return Err(Halt::Turn);
         }
+
         cx.reserve(Resource::ResponseBytes, bytes)?;
         let rights = cx.rights()?;
         self.response.keys.reserve_exact(search.count());
         for version in std::iter::from_fn(|| search.pop()).take(turn_keys) {
-            // The first check may have missed the keys of a paused command.
+            // Check each key again: the check of the lease may have missed keys of a command that was only partly applied.
             rights.check(Use::Read, version.key(), &[])?;
             self.response.keys.push(Bytes::copy_from_slice(version.key()));
         }
+
         if search.count() > 0 {
             Err(Halt::Turn)
         } else {
@@ -177,28 +182,32 @@ impl Stream<pb::LeaseTimeToLiveRequest, pb::LeaseTimeToLiveResponse> for KeyList
     }
 }
 
-/// Lists the leases in the order of their expiry. Renewals change that order, so it visits them by
-/// their ids and sorts them. A lease that begins or ends meanwhile may be missing.
+/// Lists the leases in the order of their expiry.
+///
+/// Renewals change that order between time slices, so the leases are visited by id and then sorted. A lease that is granted or ends meanwhile may be missing.
 #[derive(Default)]
 struct LeaseList {
-    /// The version of the users and roles at the start of the list.
+    /// The version of the users and roles when the listing began. The listing restarts if it changes.
     auth_version: u64,
-    /// The id at which the next turn continues.
+    /// The lease id at which the next time slice continues.
     next_id: i64,
     has_all: bool,
-    /// The expiry and the id of those that were visited and not sorted.
+    /// The expiry and id of each lease that was visited, but not yet moved to `sorted`.
     found: BinaryHeap<Reverse<(u64, i64)>>,
     sorted: Vec<pb::LeaseStatus>,
 }
 
 impl LeaseList {
+    /// Adds the next leases to `found`, and yields until all are visited.
     fn visit(&mut self, cx: &mut Context<'_>) -> Handled<()> {
         let bytes = cx.replica.store().leases().len() * LISTED_BYTES;
         cx.reserve(Resource::ResponseBytes, bytes)?;
+
         let rights = cx.rights()?;
         let store = cx.replica.store();
         let is_limited = rights.check(Use::Read, &[0], &[0]).is_err();
         let count = cx.shared.limits.turn_keys.div_ceil(if is_limited { CHECK_KEYS } else { 1 });
+
         let mut rest = store.leases_from(self.next_id);
         for lease in rest.by_ref().take(count) {
             if is_limited {
@@ -207,6 +216,7 @@ impl LeaseList {
             let expiry = lease.left_ms.map_or(u64::MAX, |left_ms| store.lease_time_ms() + left_ms);
             self.found.push(Reverse((expiry, lease.id)));
         }
+
         (self.next_id, self.has_all) = rest.next().map_or((0, true), |lease| (lease.id, false));
         if self.has_all { Ok(()) } else { Err(Halt::Turn) }
     }
@@ -220,9 +230,11 @@ impl Stream<pb::LeaseLeasesRequest, pb::LeaseLeasesResponse> for LeaseList {
         if self.auth_version != auth_version {
             *self = LeaseList { auth_version, ..LeaseList::default() };
         }
+
         if !self.has_all {
             self.visit(cx)?;
         }
+
         self.sorted.reserve_exact(self.found.len());
         let next = std::iter::from_fn(|| self.found.pop()).take(cx.shared.limits.turn_keys);
         self.sorted.extend(next.map(|Reverse((_, id))| pb::LeaseStatus { id }));
@@ -234,29 +246,28 @@ impl Stream<pb::LeaseLeasesRequest, pb::LeaseLeasesResponse> for LeaseList {
     }
 }
 
-/// Renews the leases of all requests that have arrived with one command.
+/// Serves a `LeaseKeepAlive` stream. All requests that have arrived are renewed by one command.
 ///
-/// As in etcd, a forbidden lease ends the stream after the requests before it are answered.
+/// As in etcd, a request for a lease that the caller may not use ends the stream, after the requests before it have got their responses.
 ///
-/// The command may be [deferred](crate::service::admission::renewals), except for the stream's first one:
-/// a client that opens a stream for each renewal awaits the answer.
+/// The command may be [deferred](crate::service::admission::renewals). The stream's first command never is, because a client that opens a stream for each renewal awaits the response.
 #[derive(Default)]
 struct Renewals {
-    /// Those of the unanswered requests.
+    /// The lease ids of the requests that have no response yet, oldest first.
     ids: VecDeque<i64>,
-    /// The number of first ones that the last command has.
+    /// The number of leading `ids` that the last proposed command renews.
     logged: usize,
     is_committed: bool,
     /// The client has sent its last request.
     has_ended: bool,
-    /// The stream has had a response.
+    /// True once the stream has sent a response.
     was_answered: bool,
-    /// All earlier requests are answered, and the present ones have not been passed on.
+    /// True if the requests in `ids` may be deferred: all earlier requests have their responses, and these are not proposed yet.
     may_wait: bool,
 }
 
 impl Renewals {
-    /// Defers the unanswered requests, if neither their client nor one of their leases is in a hurry.
+    /// Defers the pending renewals and returns true, unless the client may be awaiting them or one of the leases is about to expire.
     fn defer(&self, cx: &Context<'_>) -> bool {
         let replica = &*cx.replica;
         let least_ms = MIN_LEFT_MS + replica.timing().settle_ms();
@@ -273,8 +284,9 @@ impl Renewals {
             && cx.shared.renewals.borrow_mut().defer(cx.id, cx.progress.client, cx.now_ms)
     }
 
-    /// Returns the command for the leases before the first forbidden one. If there are none, it has
-    /// that one: only apply refuses, because this member may be behind.
+    /// Returns the command that renews the pending leases, up to the first one that the caller may not use.
+    ///
+    /// If the very first lease is forbidden, the command contains it anyway. This member's permissions may be out of date, so only apply may reject it.
     fn command(&mut self, cx: &Context<'_>) -> Command {
         let allowed = cx.rights().map_or(0, |rights| {
             let mut check = rights.lease_check(cx.replica.store());
@@ -297,7 +309,7 @@ impl Stream<LeaseKeepAliveRequest, Several<LeaseKeepAliveResponse>> for Renewals
 
         if !self.is_committed {
             match cx.commit(|cx| Ok(self.command(cx))) {
-                // A lease got a forbidden key before the command was applied.
+                // A key that the caller may not use was attached to one of the leases before the command was applied. Build the command again, so that the leases before that one are renewed.
                 Err(Halt::Fail(error))
                     if error == AuthError::PermissionDenied.into() && self.logged > 1 =>
                 {
@@ -308,18 +320,20 @@ impl Stream<LeaseKeepAliveRequest, Several<LeaseKeepAliveResponse>> for Renewals
             }
             self.is_committed = true;
         }
+
         cx.whole_store()?;
         let header = Some(cx.replica.header());
         let response = |id| {
             let ttl = cx.replica.store().lease(id).map_or(0, |lease| lease.ttl_s.cast_signed());
             LeaseKeepAliveResponse { header, id, ttl }
         };
+
         let count = self.logged.min(TURN_RESPONSES);
         self.logged -= count;
         self.is_committed = self.logged > 0;
         self.may_wait = count == self.ids.len();
 
-        // A first request cannot wait, so it does not show that its client would suffer from waiting.
+        // A stream's first request is never deferred, so its response does not count against the client's quiet period.
         if std::mem::replace(&mut self.was_answered, true) {
             let members = cx.replica.raft().configuration().members.len();
             cx.shared.renewals.borrow_mut().answered(cx.progress.client, members, cx.now_ms);
@@ -327,7 +341,7 @@ impl Stream<LeaseKeepAliveRequest, Several<LeaseKeepAliveResponse>> for Renewals
         Ok(Next::More(Several(self.ids.drain(..count).map(response).collect())))
     }
 
-    /// A deferred stream takes further requests, since one of their leases may be about to expire.
+    /// Also accepts requests while earlier ones are deferred, because a new request may be for a lease that is about to expire.
     fn is_receptive(&self) -> bool {
         self.ids.is_empty() || self.may_wait && self.ids.len() <= MAX_DEFERRED
     }

@@ -1,4 +1,4 @@
-//! `v3lockpb.Lock`.
+//! Handles `v3lockpb.Lock`, etcd's distributed mutex. `queue.rs` implements the queue of waiting callers.
 
 use super::kv;
 use super::queue::Candidate;

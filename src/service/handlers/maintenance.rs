@@ -1,4 +1,4 @@
-//! `etcdserverpb.Maintenance`, except for `Snapshot`.
+//! Handles `etcdserverpb.Maintenance` (alarms, status, hashes and leadership transfer), except for `Snapshot`.
 
 use super::admin::{not_leader, transfer};
 use crate::backup::{ETCD_STORAGE_VERSION, ETCD_VERSION};
@@ -10,7 +10,7 @@ use crate::service::error::Error;
 use crate::store::{StateHash, Version, View};
 use crate::types::Revision;
 
-/// Lists the alarms. They cannot be set or disarmed, and clear by themselves.
+/// Lists the alarms. Clients cannot raise or disarm alarms, which clear by themselves.
 pub(crate) fn alarm(
     request: &pb::AlarmRequest,
     cx: &mut Context<'_>,
@@ -18,7 +18,7 @@ pub(crate) fn alarm(
     if request.action() == AlarmAction::Activate && request.alarm() != AlarmType::None {
         return Err(Error::Refused("alarms cannot be raised by hand".to_owned()).into());
     }
-    // Probes list the alarms, and must not wait for a leader.
+    // Health probes list the alarms, so this must not wait for a leader.
     cx.inspect()?;
     let header = cx.replica.header();
     let is_asked = |alarm: &AlarmType| {
@@ -43,7 +43,7 @@ pub(crate) fn status(
     let no_leader = status.leader.is_none().then(|| "etcdserver: no leader".to_owned());
     let header = cx.replica.header();
     let alarm = |it: AlarmType| format!("memberID:{} alarm:{}", header.member_id, it.as_str_name());
-    // etcdctl divides by this size.
+    // Report at least 1, because etcdctl divides by this size.
     let db_size = cx.replica.store().payload_bytes().max(1) as i64;
     Ok(Box::new(pb::StatusResponse {
         header: Some(header),
@@ -70,7 +70,7 @@ pub(crate) fn defragment(
     Ok(pb::DefragmentResponse { header: None })
 }
 
-/// Waits as a linearizable read does while the store is being recovered. Needs no leader otherwise.
+/// Waits for a read index only while the store is still being recovered. Afterwards, the call needs no leader.
 fn recovered(cx: &mut Context<'_>) -> Handled<()> {
     cx.inspect().or_else(|_| cx.read(false))
 }
@@ -114,7 +114,7 @@ fn begin_hash<Q, R: 'static>(
     Ok(Reply::Stream(Box::new(Hashing { view, hash: StateHash::default(), respond })))
 }
 
-/// Hashes all keys of one revision, a page in each turn.
+/// Hashes all keys at one revision, one page in each time slice.
 struct Hashing<R> {
     view: View,
     hash: StateHash,
@@ -130,7 +130,7 @@ impl<Q, R> Stream<Q, R> for Hashing<R> {
             return Err(Halt::Turn);
         }
 
-        // etcd has no 0 in these fields.
+        // Avoid 0 in the hash and the compacted revision, as etcd does. It reports -1 if there was no compaction.
         let hash = ((self.hash.0 ^ self.hash.0 >> 32) as u32).max(1);
         let compacted = cx.replica.store().compacted().0.cast_signed();
         let compact_revision = if compacted == 0 { -1 } else { compacted };

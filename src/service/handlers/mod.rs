@@ -1,6 +1,6 @@
-//! The handlers of the methods, by gRPC service. `context.rs` explains how one is written.
+//! Contains the handler of each method, grouped by gRPC service. `context.rs` explains how to write a handler.
 //!
-//! Handlers share `assembly` (responses in parts), `txn_admission` and `queue` (locks and elections).
+//! Three modules are shared by several handlers: `assembly.rs` (large responses in chunks), `txn_admission.rs` (checks and budgets of transactions) and `queue.rs` (locks and elections).
 
 pub(super) mod admin;
 mod assembly;

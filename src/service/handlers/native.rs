@@ -1,6 +1,6 @@
-//! `api.KV`: the five calls of the Go program that mökv replaces. Also the start of a pipeline.
+//! Handles `api.KV`, the five-call API of the Go program that mökv replaces, and the first message of a pipeline.
 //!
-//! `Get` can be stale. `List` cannot, because its request stays `google.protobuf.Empty`.
+//! `Get` can request a stale read. `List` cannot, because its request type must remain `google.protobuf.Empty`.
 
 use bytes::Bytes;
 
@@ -86,10 +86,9 @@ pub(crate) fn get_servers((): &(), cx: &mut Context<'_>) -> Handled<api::GetServ
     Ok(api::GetServersResponse { servers, non_voters, unconfirmed })
 }
 
-/// Waits for an election, until the call's time or the handover of a stopping server is over.
+/// Waits for a leader to be elected, until the call runs out of time or a stopping server ends its handover.
 ///
-/// The Go program's resolver asks when a connection breaks, which is during the election, and does not ask again.
-/// Without a leader in the list, its picker sends no further write. An error has the same effect, so the wait never fails.
+/// The client of mökv's Go predecessor calls `GetServers` when a connection breaks, which is during the election, and does not call it again. If the list has no leader, that client sends no more writes. An error has the same effect, so this wait never fails.
 fn await_leader(cx: &Context<'_>) -> Handled<()> {
     let stop_ms = cx.shared.handover_ends_ms(cx.replica).unwrap_or(u64::MAX);
     match cx.progress.give_up_ms.min(stop_ms).saturating_sub(cx.now_ms) {
@@ -98,7 +97,7 @@ fn await_leader(cx: &Context<'_>) -> Handled<()> {
     }
 }
 
-/// Returns the first message of a pipeline. Its calls are checked one by one.
+/// Returns the first message of a pipeline, which announces its limits. This needs no permission, because each call in the pipeline is checked individually.
 pub(crate) fn pipeline_limits((): &(), cx: &mut Context<'_>) -> Handled<PipelineResponse> {
     let limits = &cx.shared.limits;
     let limits = PipelineLimits {
@@ -117,10 +116,10 @@ fn checked_key(key: &str) -> Result<&[u8], Error> {
     }
 }
 
-/// Sends all keys of one revision, a page in each turn.
+/// Sends all keys at one revision, one page in each time slice.
 struct Listing {
     view: View,
-    /// The page that waits for its budget.
+    /// The next page to send, while the call waits for the memory budget of its response.
     page: Page,
 }
 
@@ -130,7 +129,7 @@ impl Stream<(), Values> for Listing {
             cx.release(Resource::ResponseBytes);
             let page = cx.replica.reader().next_page(&mut self.view, cx.shared.limits.part_bytes);
             self.page = page.ok_or(Error::ReadEnded)?;
-            // Keys are strings in this API. Only etcd's can write others.
+            // Skip keys that are not UTF-8. Keys are strings in this API, but etcd's API can write any bytes.
             self.page.versions.retain(|version| str::from_utf8(version.key()).is_ok());
         }
         cx.reserve(

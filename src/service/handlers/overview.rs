@@ -1,4 +1,4 @@
-//! `mokv.v1.Admin/Overview` and `Leases`: the data of the console that etcd's API lacks.
+//! Handles `mokv.v1.Admin/Overview` and `Leases`, which give the web console the data that etcd's API lacks.
 
 use bytes::Bytes;
 use prost::Message;
@@ -10,14 +10,15 @@ use crate::service::context::{Context, Halt, Handled, Next, POLL_MS, Reply, Reso
 use crate::store::Version;
 use crate::types::{Lease, NodeId};
 
-/// The longest wait for the other members, beyond a round trip.
+/// The maximum wait for the reports of the other members, in addition to one round trip.
 const MAX_WAIT_MS: u64 = 500;
-/// The most leases of a response with their keys, and without.
+/// The maximum number of leases in a response that describes their keys.
 const MAX_LEASES: usize = 100;
+/// The maximum number of leases in a response that omits their keys.
 const MAX_BARE_LEASES: usize = 2 << 10;
-/// The most keys of a lease that are counted.
+/// The keys of a lease are counted only up to this number.
 const MAX_COUNTED_KEYS: usize = 100;
-/// The most bytes of a lease's first key.
+/// A response includes at most this many bytes of a lease's first key.
 const MAX_FIRST_KEY_BYTES: usize = 256;
 
 pub(crate) fn overview(
@@ -33,7 +34,7 @@ pub(crate) fn max_wait_ms(cx: &Context<'_>) -> u64 {
     MAX_WAIT_MS + cx.replica.timing().round_trip_ms()
 }
 
-/// Waits for the reports of the members, and for the leader's view of their logs.
+/// Waits for the status reports of the members, and for their replication progress from the leader.
 struct Collecting {
     asked_ms: u64,
     progress: Option<Vec<MemberProgress>>,
@@ -46,6 +47,7 @@ impl Stream<v1::OverviewRequest, v1::OverviewResponse> for Collecting {
         if !is_complete && cx.now_ms < self.asked_ms + max_wait_ms(cx) {
             return Err(Halt::Sleep(POLL_MS));
         }
+
         let status = cx.replica.status();
         let contents = status.contents.unwrap_or_default();
         let members = cx.replica.listed_servers().into_iter().map(|server| self.member(server, cx));
@@ -130,6 +132,7 @@ pub(crate) fn leases(
     cx.turn()?;
     let store = cx.replica.store();
     let is_root = cx.rights()?.check_root().is_ok();
+
     let describe = |lease: Lease| {
         let keys = (!request.omits_keys).then(|| store.leased_keys(lease.id));
         let mut keys = keys.into_iter().flatten().map(Version::key).peekable();

@@ -1,4 +1,4 @@
-//! `mokv.v1.Admin/SetQuota`, `DeleteQuota` and `Quotas`. The store enforces the quotas (`store/quotas.rs`).
+//! Handles `mokv.v1.Admin/SetQuota`, `DeleteQuota` and `Quotas`, which manage the size quotas of key prefixes. The store enforces the quotas (`store/quotas.rs`).
 
 use bytes::Bytes;
 use prost::Message;
@@ -39,6 +39,7 @@ pub(crate) fn list(
     Ok(response)
 }
 
+/// Commits the quota of a prefix. A limit of 0 deletes the quota.
 fn commit(prefix: &Bytes, limit_bytes: u64, cx: &mut Context<'_>) -> Handled<Effect> {
     if !(1..=MAX_KEY_BYTES).contains(&prefix.len()) {
         return Err(Error::InvalidKey(prefix.len()).into());

@@ -1,6 +1,6 @@
-//! `etcdserverpb.KV/Range`.
+//! Handles `etcdserverpb.KV/Range`.
 //!
-//! A large range collects its versions over many turns, and is then sent in parts (`assembly.rs`).
+//! A large range collects its versions over many time slices, and is then sent in chunks (`assembly.rs`).
 
 use super::assembly::{Assembly, COLLECTED_BYTES};
 use crate::proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
@@ -9,7 +9,7 @@ use crate::service::error::Error;
 use crate::service::response::{Encode, Parted, SmallRange};
 use crate::store::{Hold, Reader, Reading, Version, check_range};
 
-/// A `RangeResponse`, or a part of one.
+/// A whole `RangeResponse`, or one chunk of a large one.
 pub type RangePart = Parted<SmallRange>;
 
 pub(crate) fn range(
@@ -21,10 +21,12 @@ pub(crate) fn range(
     if is_plain_get(request) {
         return get(request, cx).map(Reply::Done);
     }
+
     cx.turn()?;
     let limits = &cx.shared.limits;
     let mut reading = cx.replica.store().read(request.clone())?;
     let is_collected = cx.replica.reader().read_on(&mut reading, limits.turn_keys)?;
+
     let mut bytes = sending_bytes(&reading, cx);
     if !is_collected {
         let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0);
@@ -32,10 +34,11 @@ pub(crate) fn range(
         bytes += limits.part_bytes + most_keys * COLLECTED_BYTES;
     }
     if let Err(wait) = cx.reserve(Resource::ResponseBytes, bytes) {
-        // A waiting call holds no versions.
+        // Drop the collected versions, so that the call pins no memory while it waits. The next run reads them again.
         cx.replica.reader().give_up(&mut reading);
         return Err(wait);
     }
+
     if is_collected && bytes <= limits.part_bytes {
         let summary = reading.summary(cx.replica.header());
         let versions = reading.take(usize::MAX);
@@ -43,6 +46,7 @@ pub(crate) fn range(
             Parted::Whole(SmallRange::new(summary, versions.into(), request.keys_only)).into()
         );
     }
+
     let mut large = LargeRange { collecting: Some(reading), sending: None };
     if is_collected {
         large.begin_sending(cx);
@@ -50,15 +54,15 @@ pub(crate) fn range(
     Ok(Reply::Stream(Box::new(large)))
 }
 
-/// Returns the memory of a response that is sent in parts. The store counts its keys and values.
+/// Returns the memory to reserve for sending the collected versions. Their keys and values are shared with the store, so only one encoded chunk counts.
 fn sending_bytes(reading: &Reading, cx: &Context<'_>) -> usize {
     let largest_part_bytes = cx.shared.limits.part_bytes + cx.shared.limits.txn.bytes;
     reading.max_encoded_bytes().min(reading.found() * COLLECTED_BYTES + largest_part_bytes)
 }
 
-/// Returns whether a request reads the present version of one key, without a filter.
+/// Returns whether a request reads the current version of one key, without a filter.
 pub(crate) fn is_plain_get(request: &RangeRequest) -> bool {
-    // A new field must not compile until it has a place here. `point_response` honours `keys_only`.
+    // All fields are listed, so that a new field fails to compile until it is considered here. `point_response` handles `keys_only`.
     let RangeRequest {
         key: _,
         serializable: _,
@@ -97,7 +101,7 @@ pub(crate) fn point_response(
     Parted::Whole(SmallRange::new(summary, found.into_iter().collect(), request.keys_only))
 }
 
-/// A range in one of its two phases.
+/// A large range, which first collects its versions and then sends them. Exactly one of the two fields is set.
 struct LargeRange {
     collecting: Option<Reading>,
     sending: Option<(Assembly, Hold)>,
@@ -106,7 +110,7 @@ struct LargeRange {
 impl LargeRange {
     fn begin_sending(&mut self, cx: &mut Context<'_>) {
         self.sending = self.collecting.take().map(|reading| {
-            // The collected versions count as history, so that the call ends once their memory is needed.
+            // The hold makes the collected versions count as history. If the store needs that memory, it drops the hold and the call ends.
             let hold = cx.replica.reader().hold(reading.revision(), Reader::Client);
             (Assembly::of_range(reading, cx.replica.header()), hold)
         });

@@ -1,5 +1,4 @@
-//! `etcdserverpb.KV/RangeStream`: counts the keys of a range, and then sends them a page at a time.
-//! Unlike `Range`, it has no limit to its size.
+//! Handles `etcdserverpb.KV/RangeStream`: counts the keys of a range, and then sends them a page at a time. Unlike `Range`, it has no size limit.
 
 use prost::Message;
 
@@ -20,11 +19,13 @@ pub(crate) fn range_stream(
     if has_filters(request) {
         return Err(Error::NotStreamable("revision filters").into());
     }
+
     cx.read(request.serializable)?;
     let positive = |number: i64| u64::try_from(number).ok().filter(|number| *number > 0);
     let counting = cx.replica.store().read(RangeRequest { count_only: true, ..request.clone() })?;
     let view = cx.replica.reader().open_view(positive(request.revision).map(Revision))?;
     let limit = if request.count_only { Some(0) } else { positive(request.limit) };
+
     Ok(Reply::Stream(Box::new(Pages {
         counting,
         view: view.starting_at(&request.key),
@@ -39,11 +40,11 @@ struct Pages {
     counting: Reading,
     view: View,
     keys_only: bool,
-    /// The last response without its keys, once the range is counted.
+    /// The fields of the last response other than its keys. `None` until the range is counted.
     summary: Option<RangeResponse>,
-    /// The most keys that are left to read.
+    /// The maximum number of keys that remain to be read.
     left: usize,
-    /// The versions that wait for their budget.
+    /// The next versions to send, while the call waits for the memory budget of its response.
     page: Vec<Version>,
 }
 
@@ -52,7 +53,7 @@ impl Pages {
         if !cx.replica.reader().read_on(&mut self.counting, cx.shared.limits.turn_keys)? {
             return Err(Halt::Turn);
         }
-        // A read whose versions were freed has started over, at another revision.
+        // If its versions were freed, the count has restarted at another revision, and no longer matches the view that the pages come from.
         if !cx.replica.store().is_open(&self.view)
             || self.counting.revision() != self.view.revision()
         {
@@ -71,6 +72,7 @@ impl Stream<RangeRequest, RangeStreamResponse> for Pages {
         if self.summary.is_none() {
             self.count(cx)?;
         }
+
         if self.page.is_empty() && self.left > 0 {
             cx.release(Resource::ResponseBytes);
             let page = cx.replica.reader().next_page(&mut self.view, cx.shared.limits.part_bytes);
@@ -79,6 +81,7 @@ impl Stream<RangeRequest, RangeStreamResponse> for Pages {
             self.left -= self.page.len();
             return Err(Halt::Turn);
         }
+
         let summary = self.summary.clone().filter(|_| self.left == 0).unwrap_or_default();
         let part = RangeResponse { kvs: messages(&self.page, !self.keys_only), ..summary };
         cx.reserve(Resource::ResponseBytes, part.encoded_len())?;

@@ -31,7 +31,7 @@ pub(crate) fn has_service(name: &str) -> bool {
     REGISTRY.services.contains(name)
 }
 
-/// Answers requests one by one.
+/// Responds to the reflection requests of one stream, in order.
 #[derive(Default)]
 struct Session {
     requests: VecDeque<wire::ServerReflectionRequest>,
@@ -83,20 +83,24 @@ impl Registry {
         let mut define = |symbol: &str, file: FileDescriptor| {
             registry.file_of_symbol.insert(symbol.to_owned(), file.name().to_owned());
         };
+
         for message in pool.all_messages() {
             define(message.full_name(), message.parent_file());
             message.fields().for_each(|it| define(it.full_name(), it.parent_file()));
             registry.messages.insert(message.full_name().to_owned());
         }
+
         for enumeration in pool.all_enums() {
             define(enumeration.full_name(), enumeration.parent_file());
             enumeration.values().for_each(|it| define(it.full_name(), it.parent_file()));
         }
+
         for service in pool.services() {
             define(service.full_name(), service.parent_file());
             service.methods().for_each(|it| define(it.full_name(), it.parent_file()));
             registry.services.insert(service.full_name().to_owned());
         }
+
         for file in pool.file_descriptor_protos() {
             let descriptor = file.encode_to_vec().into();
             let imports = file.dependency.clone();
@@ -163,7 +167,7 @@ impl Registry {
         }))
     }
 
-    /// Returns no extensions: proto3 allows only those of options, and this server has none.
+    /// Returns an empty list of extensions for a known message. proto3 allows extensions only for options, and this server defines none.
     fn extensions(&self, name: &str) -> Result<MessageResponse, wire::ErrorResponse> {
         if !self.messages.contains(name) {
             return Err(not_found(format!("there is no message {name}")));

@@ -1,4 +1,4 @@
-//! `mokv.v1.Admin/Top`: adds up the reports of all members (`record/tally.rs`).
+//! Handles `mokv.v1.Admin/Top`: collects the load reports of all members (`record/tally.rs`), and adds them up.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -36,7 +36,7 @@ impl Stream<TopRequest, Box<TopResponse>> for Collecting {
     }
 }
 
-/// Adds up the reports of the members with these names.
+/// Merges the reports of the members, each given with its member's name. A member without a report is listed as missing.
 fn merge(members: impl Iterator<Item = (String, Option<TopResponse>)>) -> TopResponse {
     let mut all = TopResponse::default();
     let mut counted_ms = Vec::new();
@@ -45,10 +45,12 @@ fn merge(members: impl Iterator<Item = (String, Option<TopResponse>)>) -> TopRes
             all.missing_members.push(name);
             continue;
         };
+
         let rows = [&mut report.clients, &mut report.prefixes, &mut report.keys];
         let examples = rows.into_iter().flatten().map(|row| &mut row.example);
         let calls = examples.chain(report.watches.iter_mut().map(|watch| &mut watch.call));
         calls.flatten().for_each(|call| call.member.clone_from(&name));
+
         counted_ms.push(report.counted_ms);
         add(&mut all.total, report.total);
         all.clients.append(&mut report.clients);
@@ -57,6 +59,7 @@ fn merge(members: impl Iterator<Item = (String, Option<TopResponse>)>) -> TopRes
         all.watches.append(&mut report.watches);
         all.watch_count = all.watch_count.saturating_add(report.watch_count);
     }
+
     all.watches.sort_by_key(|watch| Reverse(watch.behind_revisions));
     let caller = |row: &TopRow| row.example.as_ref().map(|it| (it.user.clone(), it.agent.clone()));
     TopResponse {
@@ -68,7 +71,7 @@ fn merge(members: impl Iterator<Item = (String, Option<TopResponse>)>) -> TopRes
     }
 }
 
-/// Adds up the rows that have one name and one `kind`. The row with the most bytes gives the example.
+/// Adds up the rows that have the same name and the same `kind`. A merged row keeps the example call of the row with the most bytes.
 fn merge_rows<K: Ord>(mut rows: Vec<TopRow>, kind: impl Fn(&TopRow) -> K) -> Vec<TopRow> {
     let bytes = |row: &TopRow| row.rates.unwrap_or_default().bytes;
     rows.sort_by(|a, b| bytes(b).total_cmp(&bytes(a)));
@@ -82,7 +85,7 @@ fn merge_rows<K: Ord>(mut rows: Vec<TopRow>, kind: impl Fn(&TopRow) -> K) -> Vec
     merged.into_values().collect()
 }
 
-/// Drops each prefix whose calls are all those of a longer one. The rows are in the order of their names.
+/// Drops each prefix whose call rate equals that of a longer prefix, because its row adds no information. `rows` must be sorted by name.
 fn without_repeats(rows: Vec<TopRow>) -> Vec<TopRow> {
     let calls = |row: &TopRow| row.rates.unwrap_or_default().calls;
     let is_repeated = |at: usize| {

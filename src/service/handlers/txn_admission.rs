@@ -1,4 +1,4 @@
-//! Checks a transaction, and admits it to the log.
+//! Validates a write transaction, and reserves the budgets for its estimated cost before it is proposed.
 
 use prost::Message;
 
@@ -9,9 +9,9 @@ use crate::service::error::Error;
 use crate::store::{Estimate, TxnLimits, check_txn, deletes_own_put, is_read_only};
 use crate::types::{Command, Format};
 
-/// The most transactions in flight whose cost the store could not tell at their admission.
+/// The maximum number of in-flight transactions whose cost could not be estimated reliably. Each is charged at least the key budget divided by this number.
 const UNCERTAIN_TXNS: usize = 64;
-/// The largest write that is encoded before its admission. No budget counts that copy.
+/// The maximum size of a write that is encoded before its admission. It must be small, because no budget counts that encoded copy.
 pub(crate) const MAX_ENCODED_BYTES: usize = 8 << 10;
 
 /// Returns the encoding of a small transaction with writes, if it passes the checks of [`command`].
@@ -35,12 +35,11 @@ pub(super) fn command(request: TxnRequest, cx: &mut Context<'_>) -> Handled<Comm
 
 pub(super) fn check(request: &TxnRequest, limits: TxnLimits) -> Result<(), Error> {
     check_txn(request, limits)?;
-    // This may be more than the client sent: some numbers have several encodings.
+    // Measure the re-encoded size, which is what gets logged. It can exceed what the client sent, because some numbers have several encodings.
     if request.encoded_len() > limits.bytes { Err(Error::RequestTooLarge) } else { Ok(()) }
 }
 
-/// Returns whether a transaction concerns only the present versions of single keys, and copies no value. Its cost
-/// then hardly depends on the writes before it, so it can be admitted together with them.
+/// Returns whether a transaction uses only the current versions of single keys, and copies no value. Its cost then hardly depends on the writes before it, so it can be admitted in a group with them.
 pub(crate) fn names_single_keys(request: &TxnRequest) -> bool {
     let is_single = |operation: &RequestOp| match &operation.request {
         Some(Request::RequestRange(range)) => range.range_end.is_empty() && range.revision <= 0,
@@ -53,12 +52,12 @@ pub(crate) fn names_single_keys(request: &TxnRequest) -> bool {
         && request.success.iter().chain(&request.failure).all(is_single)
 }
 
-/// Returns the key that the estimate of a transaction will probably look up.
+/// Returns the key that estimating a transaction will probably look up, so that it can be prefetched.
 pub(crate) fn likely_key(request: &TxnRequest) -> Option<&[u8]> {
     Some(&request.compare.first()?.key)
 }
 
-/// Estimates the cost of a transaction within `max_work`. All but a small one wait for a turn.
+/// Estimates the cost of a transaction within `max_work`. Unless the transaction is small, first waits for a time slice.
 pub(super) fn estimate(
     request: &TxnRequest,
     max_work: usize,
@@ -71,10 +70,10 @@ pub(super) fn estimate(
     }
 }
 
-/// Waits until the budgets cover the keys that a logged transaction may visit, and its response.
+/// Waits until the call holds the budgets for the keys that a write transaction may visit, and for its response.
 pub(crate) fn admit(request: &TxnRequest, cx: &mut Context<'_>) -> Handled<()> {
     if !cx.replica.has_caught_up() {
-        // The cost of a transaction depends on the data.
+        // The estimate depends on the data, so this member must catch up first.
         cx.read(false)?;
     }
     if cx.replica.store().format() < Format::PUT_THEN_DELETE && deletes_own_put(request) {
@@ -89,7 +88,7 @@ pub(crate) fn admit(request: &TxnRequest, cx: &mut Context<'_>) -> Handled<()> {
         store.check_work(request)?;
     }
     if has_ranges && cx.replica.is_store_behind() {
-        // The writes before it may fill its ranges.
+        // Earlier writes that are not applied yet may add many keys to the ranges, so the estimate may be far too low.
         keys = keys.max(limits.txn_keys / UNCERTAIN_TXNS);
     }
     cx.reserve(Resource::TxnKeys, keys)?;

@@ -1,11 +1,8 @@
-//! `etcdserverpb.Watch`.
+//! Handles `etcdserverpb.Watch`.
 //!
-//! In each turn, a stream answers its requests, and its woken watchers read their events up to the
-//! stream's horizon. The horizon follows the scan (`watchers.rs`). It is fixed while a progress
-//! request waits, so that the answer names a revision that all watchers have reached and none passed.
+//! In each time slice, a stream handles its client's requests, and its woken watchers read their events up to the stream's *horizon*. The horizon is the last revision that the scan for watchers has processed (`watchers.rs`). It stays fixed while a progress request is pending, so that the progress response names a revision that all watchers have reached and none has passed.
 //!
-//! The events of a revision are one message, whose length comes first. So a large revision is read
-//! twice: to measure it, and to send it as fast as the client reads.
+//! The events of one revision form one message, whose length is sent first. So a large revision is read twice: once to measure it, and once to send it as fast as the client reads.
 
 mod compacted;
 mod parting;
@@ -30,21 +27,21 @@ use compacted::ID_BYTES;
 use parting::Parting;
 use rights::check_rights;
 
-/// The id of a response that belongs to no single watch.
+/// The watch id in a response that does not belong to a single watch.
 const NO_WATCH: i64 = -1;
-/// The memory of a watcher beside its keys.
+/// The memory of a watcher, not counting its key and range end.
 const WATCHER_BYTES: usize = 192;
-/// The most bytes of a response beside its events.
+/// An upper bound for the size of a watch response without its events.
 pub(crate) const RESPONSE_BYTES: usize = 64;
-/// The size of events as text, as a multiple of their size in protobuf: less for values, more for deletes.
+/// The assumed size of events in JSON, as a multiple of their size in protobuf. The real factor is lower for large values, and higher for deletes.
 const TEXT_FACTOR: usize = 2;
 /// The largest message that gRPC's libraries accept.
 const MAX_MESSAGE_BYTES: usize = i32::MAX as usize - RESPONSE_BYTES;
-/// The next revision of such a watch until then.
+/// The next revision of a watcher that must get no events, because it is about to be resumed or ended as compacted.
 const NEVER: Revision = Revision(i64::MAX as u64);
-/// No member lags this many revisions behind its cluster.
+/// No member lags this many revisions behind its cluster. A watch that starts further ahead indicates that the store was rolled back.
 const MAX_LAG: u64 = 1_000_000_000;
-/// No store reaches this revision. A client that starts a watch there wants no events.
+/// No store ever reaches this revision. A client that starts a watch here or later deliberately asks for no events.
 const UNREACHABLE: Revision = Revision(1 << 53);
 
 pub(crate) fn watch(
@@ -83,56 +80,57 @@ pub(crate) fn watch(
     })))
 }
 
-/// The watches of one stream.
+/// The state of one `Watch` call, which carries any number of watches.
 struct Watches {
     requests: VecDeque<RequestUnion>,
-    /// By their id.
+    /// The watcher of each open watch, by watch id.
     slots: BTreeMap<i64, Slot>,
     next_id: i64,
     /// The ids of the watches that have ended as compacted, and that the client has not cancelled.
     compacted_ids: BTreeSet<i64>,
     /// The highest number of watches that the stream has had at once.
     most_watches: usize,
-    /// The start revisions that were beyond the horizon at the creation, with the ids of their watches.
+    /// The start revision and id of each watch that started beyond the horizon. No progress response is sent until the horizon has reached all of these revisions.
     future_starts: BTreeSet<(Revision, i64)>,
-    /// The watchers from a compacted revision that may have missed nothing. Each is ready or woken.
+    /// The watchers that start at a compacted revision, and are being checked for missed events. Each of them is in `ready` or woken.
     resuming: BTreeMap<Slot, Resumption>,
-    /// The ids of the other watches from a compacted revision, and the time at which they end.
+    /// The ids of the watches that cannot get their events, and will be ended as compacted at `overtaken_end_ms`.
     overtaken: BTreeSet<i64>,
     overtaken_end_ms: u64,
     memory: Permit,
-    /// The watchers that have not read up to the horizon. They take turns.
+    /// The watchers that have not read up to the horizon. They are served round-robin.
     ready: VecDeque<Slot>,
+    /// The last revision whose events the watchers of this stream may read.
     horizon: Revision,
-    /// The revision of the store at an unanswered progress request. Later requests wait.
+    /// The store's revision when a pending progress request arrived. Later requests wait until it has its response.
     progress_asked: Option<Revision>,
     notify_at_ms: u64,
-    /// The id of the next watch that may be owed a progress notification.
+    /// During a round of periodic progress notifications, the id of the next watch to visit.
     notifying_from: Option<i64>,
     large: Option<Box<LargeRevision>>,
-    /// The memory in which a transport that copies values gathers the parts of the current message.
+    /// The memory that a JSON transport needs to gather the chunks of the current message. It is 0 for gRPC.
     gathered_bytes: usize,
-    /// The responses since the stream began or returned from a loan.
+    /// The number of responses since the stream began or was last offloaded to a worker.
     sent_parts: usize,
     /// The version of the users and roles that the watches are checked against.
     auth_version: u64,
-    /// The id of the next watch to check. Until the last one, each is also checked before it reads.
+    /// After a change of users or roles, the id of the next watch whose permission must be checked. Until all are checked, each watch is also checked before it reads events.
     checking_from: Option<i64>,
-    /// A watch has lost its permission.
+    /// True if a watch was cancelled in this time slice because it lost its permission.
     has_revoked: bool,
-    /// The compacted revision at the start. After a later compaction, a client may fail to resume a quiet watch.
+    /// The store's compacted revision when the stream began. After a later compaction, a client may fail to resume an idle watch, so the stream must not be ended needlessly.
     first_compacted: Revision,
     parting: Option<Box<Parting>>,
-    /// The responses that wait for their budget.
+    /// The next responses to send. They stay here while the call waits for their memory budget.
     out: Several<WatchPart>,
 }
 
-/// A revision that the first ready watcher reads in several turns. Nothing else is sent meanwhile.
+/// The state of a revision whose events are too large for one time slice. The first ready watcher reads it, and the stream sends nothing else meanwhile.
 struct LargeRevision {
     cursor: Cursor,
-    /// The size of the watcher's events.
+    /// The total encoded size of the watcher's events in this revision.
     len_bytes: usize,
-    /// `None` while they are measured.
+    /// The bytes that are sent so far. `None` while the events are still being measured.
     sent_bytes: Option<usize>,
 }
 
@@ -150,16 +148,17 @@ impl Stream<WatchRequest, Several<WatchPart>> for Watches {
                 && cx.progress.drops_cancel_reasons
                 && (self.slots.is_empty() || cx.replica.store().compacted() == self.first_compacted)
             {
-                // The client resumes all its watches, and does report a refused creation.
+                // etcd's Go client would hide why the watch was cancelled. After this error it recreates all its watches, and does report the one that is rejected.
                 return Err(Error::WatchRevoked.into());
             }
         }
+
         if !self.out.0.is_empty() {
             let bytes = self.out.len_bytes();
             if cx.progress.copies_values {
                 cx.reserve(Resource::EventBytes, bytes.max(self.gathered_bytes))?;
             } else if bytes > cx.shared.limits.small_response_bytes {
-                // The turn has kept the copied part within the budget, or small.
+                // Charge the copied bytes without waiting: the time slice produced only what fits the budget, or a small response.
                 cx.progress
                     .permit(Resource::EventBytes, cx.shared)
                     .charge(bytes - self.out.shared_bytes());
@@ -169,9 +168,11 @@ impl Stream<WatchRequest, Several<WatchPart>> for Watches {
             self.sent_parts += self.out.0.len();
             return Ok(Next::More(Several(std::mem::take(&mut self.out.0))));
         }
+
         if let Some(cause) = self.end_of_parting() {
             return Err(cause.clone().into());
         }
+
         let is_idle = self.requests.is_empty()
             && self.parting.is_none()
             && self.ready.is_empty()
@@ -185,7 +186,7 @@ impl Stream<WatchRequest, Several<WatchPart>> for Watches {
         self.requests.is_empty()
     }
 
-    /// The watches outlive the client's last message.
+    /// Queues the client's requests. The watches stay open after the client has finished sending.
     fn receive(&mut self, messages: Vec<WatchRequest>) {
         self.requests = messages.into_iter().filter_map(|message| message.request_union).collect();
     }
@@ -197,7 +198,7 @@ impl Stream<WatchRequest, Several<WatchPart>> for Watches {
     fn shed(&mut self, max_items: usize, cx: &mut Context<'_>) -> bool {
         self.ready.extend(cx.watchers.take_woken(cx.id));
         for _ in 0..max_items {
-            // The watchers that are not ready are parked.
+            // Remove the ready watchers first. Those that then remain in `slots` are parked, and can be removed directly.
             let Some(slot) = self.ready.pop_front().or(self.slots.values().next().copied()) else {
                 return true;
             };
@@ -216,12 +217,14 @@ impl Stream<WatchRequest, Several<WatchPart>> for Watches {
 }
 
 impl Watches {
-    /// Waits for further events, on the executor of the connection if that pays. A loan visits every
-    /// watcher, so it comes only after more responses than their creation gave.
+    /// Returns the wait for new events, which offloads a busy stream to the worker that has its connection.
+    ///
+    /// Offloading visits every watcher. It pays off only once the stream has sent more responses than it has watches, each of which had one for its creation.
     fn rest(&mut self, cx: &mut Context<'_>) -> Halt {
         if !self.overtaken.is_empty() {
             return Halt::Idle(Some(self.notify_at_ms.min(self.overtaken_end_ms)));
         }
+
         let is_worthwhile = (1..=cx.shared.limits.turn_keys).contains(&self.slots.len())
             && self.sent_parts > self.slots.len();
         if !is_worthwhile
@@ -230,6 +233,7 @@ impl Watches {
         {
             return Halt::Idle(Some(self.notify_at_ms));
         }
+
         self.sent_parts = 0;
         let lend = |(id, slot): (&i64, &Slot)| {
             (*id, cx.watchers[*slot].filter.clone(), cx.watchers.lend(*slot))
@@ -237,7 +241,7 @@ impl Watches {
         Halt::Lend(Loan(self.slots.iter().map(lend).collect()), self.notify_at_ms)
     }
 
-    /// Continues where the executor of the connection has stopped, if it had the stream.
+    /// If a worker has just returned this stream, advances each watcher to where the worker stopped.
     fn take_back(&self, cx: &mut Context<'_>) {
         let Some(returned) = cx.shared.loans.borrow_mut().take(cx.id) else { return };
         for (&slot, (next, last_sent)) in self.slots.values().zip(returned.watchers) {
@@ -249,19 +253,22 @@ impl Watches {
         }
     }
 
-    /// Produces the responses of one turn.
+    /// Does one time slice of work, and appends its responses to `out`.
     fn turn(&mut self, cx: &mut Context<'_>) -> Result<(), Error> {
         let limits = &cx.shared.limits;
-        // Small responses need no budget, so they pass the streams whose clients do not read.
+        // If the event budget is exhausted, produce only a small response. That needs no budget, so clients that do not read cannot block this stream.
         let has_room =
             cx.shared.budget(Resource::EventBytes).has_room(cx.progress.client, limits.part_bytes);
         let bytes = if has_room { limits.part_bytes } else { limits.small_response_bytes } / 2;
         let allowance = &mut Allowance { visits: 4 * limits.turn_keys, bytes };
+
         if let Some(large) = self.large.take() {
             return self.continue_large(large, allowance, cx);
         }
+
         self.cancel_forbidden(cx);
         self.notify_idle(cx);
+
         let is_frozen = if self.parting.is_some() {
             self.continue_parting(cx)
         } else {
@@ -270,19 +277,22 @@ impl Watches {
             is_reached
         };
         self.cancel_overtaken(allowance, cx);
+
         if !is_frozen {
             self.horizon = cx.watchers.scanned();
             self.ready.extend(cx.watchers.take_woken(cx.id));
         }
+
         self.out.0.reserve(self.ready.len().min(allowance.bytes / RESPONSE_BYTES));
         while !allowance.is_spent()
             && let Some(slot) = self.ready.pop_front()
         {
             self.read(slot, allowance, cx);
         }
+
         self.answer_progress(cx);
         if self.out.0.is_empty() {
-            // An idle stream keeps no buffer.
+            // Free the buffer, so that an idle stream holds no memory for responses.
             self.out.0 = Vec::new();
         }
         Ok(())
@@ -313,7 +323,7 @@ impl Watches {
         }
     }
 
-    /// Creates a watch, or returns the reason for its refusal.
+    /// Creates a watch, or returns the reason for rejecting it.
     fn create(&mut self, request: &WatchCreateRequest, cx: &mut Context<'_>) -> Result<(), String> {
         let store = cx.replica.store();
         let start = u64::try_from(request.start_revision)
@@ -330,6 +340,7 @@ impl Watches {
         if !matches!(*filter.range_end, [] | [0]) && filter.key >= filter.range_end {
             return Err("mvcc: watcher range is empty".into());
         }
+
         let id = match request.watch_id {
             0 => self.choose_id(),
             id if !self.slots.contains_key(&id) => id,
@@ -339,11 +350,13 @@ impl Watches {
             cx.shared.refused_watches.borrow_mut().push((filter, Overload::Watches.into()));
             return Err("too many watches; cancel some, or raise max-memory-bytes".into());
         }
+
         let next = if start == Revision(0) { store.revision().next() } else { start };
         let is_compacted = next < store.first_event();
         let is_lost = has_gone_back(store, &filter, start);
         let takes_fragments = request.fragment;
         let takes_progress = request.progress_notify;
+
         let slot = cx.watchers.add(
             cx.id,
             filter,
@@ -359,9 +372,10 @@ impl Watches {
             takes_progress,
             ..Options::default()
         };
+
         self.slots.insert(id, slot);
         self.most_watches = self.most_watches.max(self.slots.len());
-        // Unlike in etcd, a client may reuse the id of a compacted watch without cancelling that.
+        // Unlike in etcd, a client may reuse the id of a watch that ended as compacted without cancelling it first.
         if self.compacted_ids.remove(&id) {
             self.free_memory(ID_BYTES);
         }
@@ -376,7 +390,7 @@ impl Watches {
         Ok(())
     }
 
-    /// Returns the next id that no cancellation of an earlier watch can name.
+    /// Returns the next unused watch id. Skips the ids of watches that ended as compacted, because the client may still cancel those.
     fn choose_id(&mut self) -> i64 {
         let mut id = self.next_id;
         let mut open = self.slots.range(id..).map(|(id, _)| *id).peekable();
@@ -388,7 +402,7 @@ impl Watches {
         id
     }
 
-    /// Returns the watches of one turn from an id on, and the id at which the next turn continues.
+    /// Returns as many watches as one time slice visits, starting at the id `from`, and the id at which to continue.
     fn page(&self, from: Option<i64>, cx: &Context<'_>) -> (Vec<(i64, Slot)>, Option<i64>) {
         let Some(from) = from else { return (Vec::new(), None) };
         let mut rest = self.slots.range(from..).map(|(id, slot)| (*id, *slot));
@@ -407,7 +421,7 @@ impl Watches {
         self.send(WatchResponse { canceled: true, cancel_reason, ..head });
     }
 
-    /// Removes a watch from the stream. Returns its watcher, which is freed in its next turn.
+    /// Removes a watch from the stream and returns its slot. The watcher is marked as cancelled and woken, and `read` frees it later.
     fn remove(&mut self, id: i64, cx: &mut Context<'_>) -> Option<Slot> {
         let slot = self.slots.remove(&id)?;
         self.future_starts.remove(&(cx.watchers[slot].options.start, id));
@@ -417,12 +431,13 @@ impl Watches {
         Some(slot)
     }
 
-    /// Gives a ready watcher its turn.
+    /// Reads the next events of a ready watcher into a response, or frees the watcher if it was cancelled.
     fn read(&mut self, slot: Slot, allowance: &mut Allowance, cx: &mut Context<'_>) {
         allowance.spend(4, 0);
         if self.checking_from.is_some() {
             self.cancel_if_forbidden(slot, cx);
         }
+
         let Options { id, start, is_cancelled, owes_progress, .. } = cx.watchers[slot].options;
         if is_cancelled {
             self.resuming.remove(&slot);
@@ -437,15 +452,16 @@ impl Watches {
         let Ok(events) =
             store.read_events(&cx.watchers[slot].filter, &mut cursor, self.horizon, allowance)
         else {
-            // The client was slow, or a snapshot has replaced the store.
+            // The events are gone, because the client was too slow or a snapshot has replaced the store.
             self.ready.push_front(slot);
             if !self.begin_resuming(slot, cursor.revision, cx) {
                 self.end_as_compacted(id, cx.replica.store().first_event(), cx);
             }
             return;
         };
+
         if cursor.offset > 0 {
-            // The allowance is spent. The next turn may have enough, unless this one had all of it.
+            // The work budget ran out within a revision. If this time slice has produced no other response, the revision counts as large, and is sent in chunks. Otherwise try again in the next slice.
             let large = LargeRevision {
                 cursor: Cursor::at(cursor.revision),
                 len_bytes: 0,
@@ -454,21 +470,26 @@ impl Watches {
             self.large = self.out.0.is_empty().then(|| Box::new(large));
             return self.ready.push_front(slot);
         }
+
         let reached = cursor.revision.prev();
         let mut needs_turn = false;
         if !events.is_empty() || owes_progress && reached == self.horizon && start <= reached {
             let options = &mut cx.watchers[slot].options;
             match events.last() {
                 Some(last) => options.sent_events(last.version.revision()),
-                None => (options.was_active, options.resumes_at) = (false, reached),
+                None => {
+                    options.was_active = false;
+                    options.resumes_at = reached;
+                }
             }
 
-            // Even its last event may be too old to resume after.
+            // While the stream drains, even the last event may be too old to resume from. The watcher then reads again, to send a progress response.
             needs_turn = !events.is_empty() && self.is_at_risk(options.resumes_at);
             options.owes_progress = needs_turn;
             allowance.spend(0, RESPONSE_BYTES);
             self.out.0.push(WatchPart::new(events).first(response(id, reached, cx), 0));
         }
+
         cx.watchers.advance(slot, cursor.revision);
         if reached < self.horizon || needs_turn {
             self.ready.push_back(slot)
@@ -477,6 +498,7 @@ impl Watches {
         }
     }
 
+    /// Continues with a large revision: first measures its events, and then sends them as one message in chunks, or as etcd's fragments if the watch accepts those.
     fn continue_large(
         &mut self,
         mut large: Box<LargeRevision>,
@@ -493,10 +515,11 @@ impl Watches {
             allowance,
         ) {
             Ok(events) => WatchPart::new(events),
-            // Its next turn ends the watch as compacted.
+            // The events are gone, but nothing was sent yet. The watcher's next read ends the watch as compacted.
             Err(_) if large.sent_bytes.is_none() => return Ok(()),
             Err(_) => return Err(Error::ReadEnded),
         };
+
         let Some(sent_bytes) = large.sent_bytes else {
             large.len_bytes += part.len_bytes();
             if large.cursor.revision > revision {
@@ -506,6 +529,7 @@ impl Watches {
             self.large = Some(large);
             return Ok(());
         };
+
         let later_bytes = large.len_bytes - sent_bytes - part.len_bytes();
         let head = response(watcher.options.id, revision, cx);
         match part.len_bytes() {
@@ -525,6 +549,7 @@ impl Watches {
             }
             _ => self.out.0.push(part),
         }
+
         if later_bytes == 0 {
             if large.len_bytes > 0 {
                 cx.watchers[slot].options.sent_events(revision);
@@ -538,7 +563,7 @@ impl Watches {
         Ok(())
     }
 
-    /// Wakes further watchers that take progress notifications and have had no event since the last ones.
+    /// Continues the periodic progress notifications: wakes the next watchers that requested them and have had no event since the previous round.
     fn notify_idle(&mut self, cx: &mut Context<'_>) {
         if cx.now_ms >= self.notify_at_ms && self.notifying_from.is_none() {
             self.notify_at_ms = cx.now_ms.saturating_add(cx.shared.limits.progress_interval_ms);
@@ -555,7 +580,7 @@ impl Watches {
         }
     }
 
-    /// As in etcd, a stream without watches, or with one of a future revision, gets no answer.
+    /// Responds to a pending progress request once all watchers have reached the horizon. As in etcd, a stream gets no response if it has no watches, or has a watch that starts at a future revision.
     fn answer_progress(&mut self, cx: &Context<'_>) {
         let is_due = |asked: &mut Revision| {
             self.slots.is_empty()
@@ -574,10 +599,9 @@ impl Watches {
     }
 }
 
-/// Returns whether a watch from `start` has followed a later state of the keys in its range, which an operator has
-/// replaced by an earlier one. Such a watch would stay silent for ever, so it ends as compacted.
+/// Returns whether a watch starts so far ahead of the store that an operator must have replaced the data by an earlier state. Such a watch would stay silent forever, so it is ended as compacted.
 ///
-/// A store without these keys may have come back empty by mistake. Its watchers stay, and so keep their state.
+/// Returns false if the store has no key in the watched range. The store may then have come back empty by accident, and leaving the watch open lets its client keep its copy of the keys.
 fn has_gone_back(store: &Store, filter: &Filter, start: Revision) -> bool {
     start.0 > store.revision().0 + MAX_LAG && start < UNREACHABLE && store.has_key_in(filter)
 }
@@ -586,7 +610,7 @@ fn response(watch_id: i64, revision: Revision, cx: &Context<'_>) -> WatchRespons
     WatchResponse { header: Some(cx.header_at(revision)), watch_id, ..WatchResponse::default() }
 }
 
-/// Returns an empty permit of the budget for watches. A connection that leaks them leaves room for others at its address.
+/// Returns an empty permit of the memory budget for watches. It is charged to the connection, so that a connection that leaks watches leaves capacity for other connections from its address.
 pub(super) fn memory_permit(cx: &Context<'_>) -> Permit {
     cx.shared.watch_memory.for_connection(cx.progress.port.into()).permit(cx.progress.client)
 }

@@ -1,31 +1,29 @@
-//! Chooses the compacted watches that are logged.
+//! Rate-limits the log lines for watches that end as compacted.
 //!
-//! A restore ends all watches at once, and the operator must learn which clients to restart. So a client with many
-//! watches, or one that retries in a loop, must not use up the lines of the others. The lines of a minute are limited
-//! for each connection, for each address, and in all. A last line counts the watches that were left out.
+//! A restore ends all watches at once, and the operator must learn which clients to restart. So a client with many watches, or a client that retries in a loop, must not crowd out the lines of other clients. The lines per minute are limited for each connection, for each address, and in total. A final line counts the watches that were left out.
 
 use std::net::SocketAddr;
 
 use super::ended::{Occasion, Record};
 
-/// The time to which the limits apply.
+/// The period to which the limits on log lines apply.
 const INTERVAL_MS: u64 = 60_000;
 const MAX_CONNECTION_LINES: usize = 3;
 const MAX_ADDRESS_LINES: usize = 20;
 const MAX_LINES: usize = 200;
 
-/// The compacted watches of the present interval.
+/// The watches that have ended as compacted in the current interval.
 #[derive(Default)]
 pub(in crate::service) struct CompactedWatches {
-    /// The client of each line.
+    /// The client of each line that was logged in this interval.
     logged: Vec<SocketAddr>,
-    /// The first watch beyond the limits, and the number of further ones.
+    /// The first watch that exceeded the limits, and the number of suppressed watches after it.
     suppressed: Option<(Record, u64)>,
     ends_at_ms: u64,
 }
 
 impl CompactedWatches {
-    /// Counts a watch of `client`, and returns its line if the limits allow one.
+    /// Counts a compacted watch of `client`, and returns its record if the limits allow logging it.
     pub(in crate::service) fn add(
         &mut self,
         client: SocketAddr,
@@ -53,7 +51,7 @@ impl CompactedWatches {
         None
     }
 
-    /// Ends the interval if it is over. Returns its last line, if watches were left out.
+    /// Ends the interval if it is over. Returns the record for its final line, if any watches were suppressed.
     pub(in crate::service) fn tick(&mut self, now_ms: u64) -> Option<(Occasion, Record)> {
         if now_ms < self.ends_at_ms {
             return None;

@@ -12,10 +12,10 @@ use crate::service::methods::Method;
 use crate::service::user_agent::UserAgent;
 use crate::store::{AuthError, StoreError};
 
-/// The client of a call. The calls of a connection share it.
+/// Identifies the client of a call. All calls of a connection share one value.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Source {
-    /// `None` for a Unix socket.
+    /// The client's address, or `None` for a Unix socket.
     pub addr: Option<SocketAddr>,
     /// The common name of the client's certificate.
     pub certificate: Option<String>,
@@ -23,41 +23,41 @@ pub struct Source {
     pub agent: UserAgent,
 }
 
-/// One ended call.
+/// The description of an ended call, for the slow-call log and the audit log.
 #[derive(Clone, Debug)]
 pub struct Record {
-    /// Its method.
+    /// The method that was called.
     pub method: Method,
-    /// Its client.
+    /// The client that made the call.
     pub source: Option<Arc<Source>>,
-    /// The user that its credential has proved.
+    /// The user that the call's credential authenticated.
     pub user: Option<String>,
-    /// What it named, and what it changed.
+    /// The keys, users and other objects that the call named or changed.
     pub subject: Subject,
-    /// Its result.
+    /// The result of the call.
     pub verdict: Verdict,
-    /// The size of its request.
+    /// The size of the request.
     pub request_bytes: u64,
-    /// The size of its responses.
+    /// The total size of the responses.
     pub response_bytes: u64,
-    /// Its duration.
+    /// The duration of the call, by the kind of wait.
     pub times: Times,
 }
 
 /// The reason why a record is logged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Occasion {
-    /// The call was slow. So were this many others, which are not logged.
+    /// The call was slow. The number counts other slow calls that were not logged.
     Slow(u64),
-    /// One watch of its stream has ended as compacted. So have this many others, which are not logged.
+    /// A watch of the call's stream ended as compacted. The number counts other such watches that were not logged.
     CompactedWatch(u64),
-    /// It may have changed users, roles, members or the leader.
+    /// The call may have changed users, roles, quotas, members or the leader.
     Change,
-    /// It had a wrong name or password.
+    /// The call had a wrong user name or password.
     FailedLogin,
-    /// It belongs in the audit log.
+    /// The call belongs in the audit log.
     Audit,
-    /// A lease has expired. The record is that of a revoke without a client, and belongs in the audit log.
+    /// A lease has expired. It is written to the audit log as a `LeaseRevoke` without a client.
     Expiry,
 }
 
@@ -65,51 +65,51 @@ pub enum Occasion {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub enum Verdict {
-    /// It was executed.
+    /// The call was executed.
     Ok,
-    /// It had no effect.
+    /// The call failed, and had no effect.
     Failed(&'static str),
-    /// The same, for lack of a right or because of a limit.
+    /// The call was rejected for lack of permission or because of a limit, and had no effect.
     Refused(&'static str),
-    /// It may have taken effect.
+    /// The call failed, but may have taken effect.
     Unknown(&'static str),
-    /// Its client gave it up, and it had no effect.
+    /// The client cancelled the call, and it had no effect.
     Cancelled,
 }
 
 /// The parts of the duration of a call, in milliseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Times {
-    /// From its head until its request was admitted and read.
+    /// The time from the arrival of the call's headers until its request was admitted and read.
     pub request_ms: u32,
-    /// Waiting for a budget, or for the admission of its write.
+    /// The time spent waiting for a budget, or for the admission of the call's write.
     pub budget_ms: u32,
-    /// The last reason for which its write has waited for admission.
+    /// The most recent reason why the call's write had to wait for admission.
     pub backpressure: Option<Backpressure>,
-    /// Waiting for a leader, a read index or a commit.
+    /// The time spent waiting for a leader, a read index or a commit.
     pub quorum_ms: u32,
-    /// Reading keys, and waiting for the store to serve other calls.
+    /// The time spent reading keys, and waiting while the store served other calls.
     pub store_ms: u32,
-    /// Waiting for bcrypt or a signature.
+    /// The time spent waiting for bcrypt, or for the signature of a JWT.
     pub password_ms: u32,
-    /// Waiting for the client to read.
+    /// The time spent waiting for the client to read.
     pub client_ms: u32,
 }
 
-/// The part of a record that grows while its call is open.
+/// The measurements that are collected while a call is open, and become its record when it ends.
 #[derive(Default)]
 pub(in crate::service) struct Trace {
     pub(in crate::service) times: Times,
-    /// The start of the present wait.
+    /// The time at which the call's current wait began.
     pub(in crate::service) since_ms: u64,
-    /// The time for which the store had been behind the log by then.
+    /// The recorder's total time of apply lag when the current wait began. Its increase during the wait is attributed to the store.
     pub(in crate::service) behind_ms: u64,
     pub(in crate::service) response_bytes: u64,
     /// The client has sent a request on its stream.
     pub(in crate::service) has_requests: bool,
-    /// The last response is with the transport.
+    /// True once the last response has been passed to the transport.
     pub(in crate::service) has_responded: bool,
-    /// The record of a write, from its proposal on. The write may change the name of its own user.
+    /// The record of a write, begun when it is proposed. Afterwards the caller's name could not always be found, because the write may delete that user or change its id.
     pub(in crate::service) draft: Option<Box<Record>>,
 }
 
@@ -132,7 +132,7 @@ impl Verdict {
             _ => error.code() == Code::ResourceExhausted,
         };
         match error {
-            // The first is an answer, and the others were executed.
+            // A missing key is a normal result, and the two other errors report writes that were executed.
             Error::KeyNotFound | Error::Unsent | Error::PrevKvsUnsent(..) => Verdict::Ok,
             _ if error.outcome() == Outcome::Unknown => Verdict::Unknown(error.reason()),
             _ if is_refusal => Verdict::Refused(error.reason()),

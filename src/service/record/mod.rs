@@ -1,17 +1,15 @@
-//! Describes ended calls: who made them, what they named, how they ended, and where their time went.
+//! Describes ended calls for the logs and for `mokv top`: who made them, what they named, how they ended, and where their time went.
 //!
 //! ```text
-//!                     +── while somebody asks ──────────> tally ──> Admin/Top
+//!                     +── while `mokv top` runs ────────> counters ──> Admin/Top
 //!   a call ends ──────+── if it was slow ── slow ───────> the log
 //!                     +── a change of users or members ─> the log <── compacted ── a watch ends as compacted
-//!                     +── a write, or a refusal ────────> the audit log <── a lease expires
+//!                     +── a write, or a rejection ──────> the audit log <── a lease expires
 //! ```
 //!
-//! A call that none of these wants costs a few comparisons. No record has a value, a password or a token.
+//! A call that goes to none of these outputs costs only a few comparisons. A record never contains a value, a password or a token.
 //!
-//! The audit line of a revoked lease names its keys, and that of a lock or a campaign its name. The
-//! removal of a cancelled lock's key has no line. A request that is too large or cannot be decoded
-//! has a line without its user and keys.
+//! The audit line of a revoked lease lists its keys, and the line of a lock or a campaign has the lock's name. Removing the key of a cancelled lock is not audited. A request that is too large or cannot be decoded is audited without its user and keys.
 
 mod compacted;
 mod ended;

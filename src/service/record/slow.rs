@@ -1,19 +1,18 @@
-//! Chooses the slow calls that are logged.
+//! Rate-limits the log of slow calls.
 //!
-//! One large read delays many small calls, which must not hide it. So each interval keeps the slowest
-//! call of each method, and the slowest of these are logged.
+//! One large read delays many small calls, and their log lines must not hide it. So each interval keeps only the slowest call of each method, and the slowest of those are logged together.
 
 use std::cmp::Reverse;
 
 use super::ended::{Occasion, Record};
 use crate::service::methods::Method;
 
-/// The least time between two groups of lines.
+/// The minimum time between two reports of slow calls.
 const INTERVAL_MS: u64 = 1_000;
-/// The most lines of a group.
+/// The maximum number of slow calls that one report logs.
 const MAX_LINES: usize = 3;
 
-/// The slow calls since the last group.
+/// The slow calls since the last report: the slowest of each method, and the total count.
 #[derive(Default)]
 pub(in crate::service) struct SlowCalls {
     slowest: Vec<Record>,
@@ -22,7 +21,7 @@ pub(in crate::service) struct SlowCalls {
 }
 
 impl SlowCalls {
-    /// Counts a slow call. Asks for its record only if that may be logged.
+    /// Counts a slow call. Calls `record` only if this is the slowest call of its method so far.
     pub(in crate::service) fn add(
         &mut self,
         method: Method,
@@ -37,12 +36,12 @@ impl SlowCalls {
         }
     }
 
-    /// Returns whether a group is due.
+    /// Returns whether slow calls are waiting, and enough time has passed to log them.
     pub(in crate::service) fn is_due(&self, now_ms: u64) -> bool {
         self.count > 0 && now_ms >= self.next_at_ms
     }
 
-    /// Takes a group. Its first line counts the calls that are left out.
+    /// Takes the slowest calls for logging. The first one carries the number of calls that are left out.
     pub(in crate::service) fn take(&mut self, now_ms: u64) -> Vec<(Occasion, Record)> {
         self.next_at_ms = now_ms + INTERVAL_MS;
         self.slowest.sort_by_key(|it| Reverse(it.times.total_ms()));

@@ -1,4 +1,4 @@
-//! Finds what a request names: its keys, and its users, roles, members and leases.
+//! Extracts what a request refers to, for its log record: keys, users, roles, members and leases.
 
 use std::borrow::Cow;
 
@@ -17,50 +17,50 @@ use crate::service::methods::{Method, Mode, Request, Right};
 use crate::store::{Applied, Auth, Cursor, Effect, Expiry, Store, is_read_only};
 use crate::types::{MAX_KEY_BYTES, Revision};
 
-/// The most keys and ranges of a record.
+/// The maximum number of keys and ranges in a record.
 const MAX_SPANS: usize = 1024;
-/// The longest name in a record. No user or role has a longer one.
+/// Names in a record are truncated to this length. No user or role has a longer name.
 const MAX_NAME_BYTES: usize = 512;
 
-/// What a call has named and changed.
+/// The keys and other objects that a call has named, and the changes that it has made.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Subject {
-    /// Its keys. A transaction that writes has only its writes; once it is executed, those of its branch.
+    /// The keys and ranges of the call. A write transaction lists only its writes, and after its execution only those of the branch that ran.
     pub spans: Vec<Span<'static>>,
-    /// The number of further ones.
+    /// The number of keys and ranges that did not fit into `spans`.
     pub omitted: u64,
-    /// All else, such as the user and the role of a grant.
+    /// Other details as name and value, such as the user and the role of a grant.
     pub facts: Vec<(&'static str, String)>,
-    /// The revision that it has made. `None` unless it is known to have changed a key.
+    /// The revision that the call created. `None` unless the call is known to have changed a key.
     pub revision: Option<Revision>,
-    /// The number of keys that it has deleted.
+    /// The number of keys that the call deleted.
     pub deleted: u64,
 }
 
 /// A key or a range.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Span<'a> {
-    /// Its use.
+    /// The operation on this key or range.
     pub operation: Operation,
-    /// The key, or the first one.
+    /// The key, or the start of the range.
     pub key: Cow<'a, [u8]>,
-    /// As in etcd's API.
+    /// The end of the range as in etcd's API, or empty for a single key.
     pub range_end: Cow<'a, [u8]>,
 }
 
-/// The use of a [`Span`].
+/// The operation that a call performs on a [`Span`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub enum Operation {
     /// A read, a compare or a watch.
     Read,
-    /// A put. That of a lock or a campaign has the name of its queue.
+    /// A put. For a lock or a campaign, the span is the name of the lock or election.
     Put,
     /// A delete.
     Delete,
-    /// The range of a role's permission.
+    /// A permission for the range is granted to a role, or revoked.
     Permit,
-    /// The prefix of a quota.
+    /// A quota for the prefix is set or deleted.
     Limit,
 }
 
@@ -95,7 +95,7 @@ impl Subject {
         subject
     }
 
-    /// Cuts each name that is no user's at its first colon. A client may have sent `NAME:PASSWORD` as the name.
+    /// Truncates each unknown user name at its first colon. A client may have sent `NAME:PASSWORD` as the name, and the password must not be logged.
     pub(in crate::service) fn cut_unknown_users(&mut self, auth: &Auth) {
         for (_, name) in self.facts.iter_mut().filter(|(kind, _)| *kind == "user") {
             if let Some(colon) = name.find(':')
@@ -106,7 +106,7 @@ impl Subject {
         }
     }
 
-    /// Adds the `count` keys that the end of a lease has deleted at `revision`.
+    /// Adds the `count` keys that a lease's revocation or expiry has deleted at `revision`.
     fn add_deletes(&mut self, revision: Revision, count: usize, store: &Store) {
         let events = store.events_from(Cursor::at(revision)).take(count.min(MAX_SPANS));
         for event in events.take_while(|event| event.revision() == revision) {
@@ -116,9 +116,9 @@ impl Subject {
         self.omitted = (count - self.spans.len()) as u64;
     }
 
-    /// Adds a span, unless it is a read and only writes count.
+    /// Adds a span, or counts it as omitted if the record is full. With `only_writes`, a read is ignored.
     pub(in crate::service) fn add_unless(&mut self, only_writes: bool, span: Span<'_>) {
-        // A refused request may have longer keys than the store.
+        // Truncate the keys, because a rejected request may have keys that are longer than the store allows.
         let cut = |bytes: &[u8]| Cow::Owned(bytes[..bytes.len().min(MAX_KEY_BYTES + 1)].to_vec());
         if only_writes && span.operation == Operation::Read {
             return;
@@ -132,7 +132,7 @@ impl Subject {
         }
     }
 
-    /// Notes the effect of the call's command, which `store` has just applied.
+    /// Updates the subject with the effect of the call's command, which `store` has just applied.
     pub(in crate::service) fn amend(
         &mut self,
         request: &Request,
@@ -187,11 +187,11 @@ pub(in crate::service) fn is_write(request: &Request) -> bool {
     }
 }
 
-/// Returns whether a request is a login, or needs the role `root`.
+/// Returns whether a request is audited as administrative: it is a login, or needs the role `root`.
 pub(in crate::service) fn is_administrative(request: &Request) -> bool {
     match request {
         Request::Authenticate(_) => true,
-        // It is repeated each second.
+        // `mokv top` repeats this call every second, which would flood the audit log.
         Request::Top(_) => false,
         Request::Alarm(alarm) => alarm.action() != AlarmAction::Get,
         _ => request.method().row().right == Right::Root,
@@ -247,8 +247,7 @@ pub(super) fn visit_spans<'a>(request: &'a Request, visit: &mut impl FnMut(Span<
     visit(Span::new(operation, key, range_end));
 }
 
-/// Visits the operations of both branches, or those that a `response` shows were executed. The compares
-/// come last.
+/// Visits the keys of a transaction's operations, and then those of its compares. With a `response`, visits only the branch that was executed, and otherwise both.
 fn visit_txn<'a>(
     txn: &'a TxnRequest,
     response: Option<&TxnResponse>,
@@ -281,7 +280,7 @@ fn visit_txn<'a>(
     txn.compare.iter().for_each(|it| visit(Span::new(Operation::Read, &it.key, &it.range_end)));
 }
 
-/// Returns the number of keys that a transaction has put, and deleted.
+/// Returns the numbers of keys that a transaction has put and has deleted.
 fn count_changes(response: &TxnResponse) -> (u64, u64) {
     let counts = response.responses.iter().map(|it| match &it.response {
         Some(Answer::ResponsePut(_)) => (1, 0),
@@ -292,13 +291,14 @@ fn count_changes(response: &TxnResponse) -> (u64, u64) {
     counts.fold((0, 0), |sum, it| (sum.0 + it.0, sum.1 + it.1))
 }
 
+/// Returns the details of a request other than its keys, as name and value.
 fn facts(request: &Request) -> Vec<(&'static str, String)> {
     let user = |name: &String| ("user", name.clone());
     let role = |name: &String| ("role", name.clone());
     let member = |id: u64| ("member", format!("{id:x}"));
     let lease = |id: i64| ("lease", format!("{id:x}"));
     let urls = |urls: &[String]| {
-        // What precedes an `@` may be a password.
+        // Drop everything before an `@`, because it may contain a password.
         let hosts = urls.iter().filter_map(|url| url.rsplit('@').next());
         ("peer_urls", Vec::from_iter(hosts).join(","))
     };

@@ -1,7 +1,6 @@
-//! Ranks any number of names by their load, in a table of fixed size.
+//! Finds the names (clients, prefixes or keys) with the highest load, in a table of fixed size.
 //!
-//! A full table keeps only the rows that lead in one of the amounts. Hundreds of new names lie between
-//! two such cuts, so a name with a hundredth of any amount stays.
+//! Load has four metrics: calls, bytes, time and errors. When the table is full, only the top rows by each metric are kept. Hundreds of new names arrive between two such evictions, so a name with a hundredth of any metric's total stays in the table.
 
 use std::hash::BuildHasher;
 use std::sync::Arc;
@@ -14,20 +13,20 @@ use super::ended::Source;
 use crate::service::methods::Method;
 use crate::types::UserId;
 
-/// The most rows.
+/// The maximum number of rows in a table.
 const MAX_ROWS: usize = 1024;
-/// The rows for each amount that outlast a cut.
+/// The number of top rows for each metric that survive an eviction.
 const KEPT_ROWS: usize = 64;
-/// The bytes that weigh as much as a call in the choice of an example.
+/// When choosing a row's example call, this many bytes weigh as much as one call.
 const CALL_BYTES: f64 = 1024.0;
-/// The amount below which one that fades is gone. Otherwise the last error would for ever be all errors.
+/// A decaying amount below this value becomes zero. Otherwise the last error would forever account for 100% of all errors.
 const MIN_AMOUNT: f64 = 0.05;
 
-/// Calls, bytes, milliseconds and errors.
+/// The four metrics of load: calls, bytes, milliseconds and errors.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(in crate::service) struct Usage(pub(in crate::service) [f64; 4]);
 
-/// A call, as a row counts it.
+/// The properties of a call that a row can keep as its example.
 #[derive(Clone, Copy)]
 pub(in crate::service) struct Sample<'a> {
     pub(in crate::service) source: &'a Arc<Source>,
@@ -40,6 +39,7 @@ pub(in crate::service) struct Sample<'a> {
 #[derive(Default)]
 pub(super) struct Table(HashTable<Row>);
 
+/// The load of one name, with an example of the calls that cause it.
 pub(super) struct Row {
     pub(super) name: SmallVec<u8, 32>,
     pub(super) usage: Usage,
@@ -48,7 +48,7 @@ pub(super) struct Row {
     method: Method,
     key: Vec<u8>,
     range_end: Vec<u8>,
-    /// The weight by which that example leads, as in the majority vote of Boyer and Moore.
+    /// The weight by which the example call leads over all other calls of this row, as in the Boyer-Moore majority vote. The example is replaced when this becomes negative.
     lead: f64,
 }
 
@@ -89,7 +89,7 @@ impl Table {
         self.insert(Row { name, usage, source, user, method, key, range_end, lead });
     }
 
-    /// Multiplies all amounts by a factor below 1.
+    /// Multiplies all amounts by a factor below 1, and removes the rows whose load has become negligible.
     pub(super) fn fade(&mut self, factor: f64) {
         self.0.retain(|row| {
             row.usage = row.usage.faded(factor);
@@ -98,7 +98,7 @@ impl Table {
         });
     }
 
-    /// Returns at least the first `count` rows by each amount.
+    /// Returns a set of rows that includes the top `count` rows by each metric.
     pub(super) fn leaders(&self, count: usize) -> Vec<&Row> {
         let mut rows = Vec::from_iter(&self.0);
         keep_leaders(&mut rows, count, |row| row.usage);
@@ -133,7 +133,7 @@ impl Row {
     }
 }
 
-/// Collisions cost little in a table of this size, so the hash needs no secret.
+/// Hashes a name with a fixed seed. No secret is needed, because collisions cost little in a table of this size.
 fn hash(name: &[u8]) -> u64 {
     FixedState::default().hash_one(name)
 }

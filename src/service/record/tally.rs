@@ -1,17 +1,10 @@
-//! Counts this member's calls by client, prefix and key, while somebody asks for them.
+//! Counts this member's calls by client, prefix and key, while `mokv top` requests these statistics.
 //!
-//! All amounts fade each second, and so does the time that they cover. Their quotient is a moving average
-//! that is right from the first second on.
+//! All amounts decay each second, and so does the time span that they cover. Their quotient is a moving average that is accurate from the first second on.
 //!
-//! A call counts for the first three levels of its key, each of which ends with `/` or `:`. A range
-//! counts for the common start of its keys, and a transaction is shared by its first eight keys.
-//! Events count for the watching client, and for no prefix. A prefix that only repeats a longer one
-//! is not shown.
+//! A call is counted for the first three prefixes of its key that end with `/` or `:`. A range is counted for the common prefix of its keys, and the load of a transaction is divided among its first eight keys. Watch events are counted for the watching client, but for no prefix. A prefix is not displayed if it only repeats a longer prefix.
 //!
-//! A call counts when it ends, and a large response while it is sent. Each request on a stream
-//! counts as a call, and a waiting lock as a watch. A client without a user is named by the common
-//! name of its certificate. The watch of a client that has stopped reading shows as behind only
-//! once that client's HTTP/2 window is full.
+//! A call is counted when it ends, and a large response while it is sent. Each request on a stream counts as a call, and a waiting lock as a watch. A client without a user is identified by the common name of its certificate. If a client stops reading, its watch appears as behind only once that client's HTTP/2 window is full.
 
 use smallvec::SmallVec;
 
@@ -24,18 +17,18 @@ use crate::store::Auth;
 
 /// The interval of the reports.
 const INTERVAL_MS: u64 = 1_000;
-/// The share of all amounts that outlasts an interval.
+/// All amounts are multiplied by this factor after each report.
 const FADING: f64 = 0.8;
-/// The rows of a report, for each table and amount.
+/// The number of top rows in a report, for each table and each metric.
 const REPORTED_ROWS: usize = 20;
-/// The most keys of a transaction that share its load.
+/// The load of a transaction is divided among at most this many of its keys.
 const MAX_SPANS: usize = 8;
-/// The levels of a key that count as prefixes.
+/// The number of a key's leading path segments that are counted as prefixes.
 const LEVELS: usize = 3;
-/// The longest key in a row.
+/// Keys in a row are truncated to this length.
 const MAX_KEY_BYTES: usize = 256;
 
-/// The tables of one member.
+/// The load statistics of one member, by client, by prefix and by key.
 #[derive(Default)]
 pub(in crate::service) struct Tally {
     clients: Table,
@@ -44,9 +37,9 @@ pub(in crate::service) struct Tally {
     total: Usage,
     began_ms: u64,
     reported_ms: u64,
-    /// The faded time before that.
+    /// The time span that the amounts cover, up to `reported_ms`. It decays by the same factor as the amounts.
     covered_ms: f64,
-    /// The buffer for the name of a client.
+    /// A reused buffer for the name of a client's row.
     name: Vec<u8>,
 }
 
@@ -55,7 +48,7 @@ impl Tally {
         Tally { began_ms: now_ms, reported_ms: now_ms, ..Tally::default() }
     }
 
-    /// Counts a call, or a part of it. The keys of `sample` are taken from `request`.
+    /// Counts the load of a call, or of a part of a call. The keys come from `request`, and those in `sample` are ignored.
     pub(in crate::service) fn add(&mut self, sample: Sample<'_>, request: &Request, usage: Usage) {
         let mut spans = SmallVec::<Span<'_>, 2>::new();
         visit_spans(request, &mut |span| {
@@ -63,6 +56,7 @@ impl Tally {
                 spans.push(span);
             }
         });
+
         self.total.add(usage);
         self.name_client(sample);
         let example = match spans.first() {
@@ -70,13 +64,14 @@ impl Tally {
             None => sample,
         };
         self.clients.add(&self.name, usage, example);
+
         let share = usage.times(1.0 / spans.len().max(1) as f64);
         for Span { key, range_end, .. } in &spans {
             let prefix = range_prefix(key, range_end).map(cut);
             let name = prefix.unwrap_or(cut(key));
             let table = if prefix.is_some() { &mut self.prefixes } else { &mut self.keys };
             table.add(name, share, sample);
-            // A separator at the start ends no level.
+            // Start at 2, so that a leading separator such as "/" does not count as a prefix.
             let ends = (2..name.len()).filter(|end| matches!(name[end - 1], b'/' | b':'));
             ends.take(LEVELS).for_each(|end| self.prefixes.add(&name[..end], share, sample));
         }
@@ -86,9 +81,11 @@ impl Tally {
         self.reported_ms + INTERVAL_MS
     }
 
-    /// Returns the leading rows, and lets all amounts fade.
+    /// Returns the top rows as rates per second, and then decays all amounts.
     pub(in crate::service) fn report(&mut self, auth: &Auth, now_ms: u64) -> v1::TopResponse {
-        self.covered_ms += (now_ms - std::mem::replace(&mut self.reported_ms, now_ms)) as f64;
+        self.covered_ms += (now_ms - self.reported_ms) as f64;
+        self.reported_ms = now_ms;
+
         let rates = |usage: Usage| {
             let [calls, bytes, ms, errors] = usage.times(1000.0 / self.covered_ms).0;
             Some(v1::Rates { calls, bytes, seconds: ms / 1000.0, errors })
@@ -105,6 +102,7 @@ impl Tally {
             let source = row.example().source;
             source.addr.map_or_else(|| source.address(), |addr| addr.ip().to_string()).into_bytes()
         };
+
         let report = v1::TopResponse {
             counted_ms: now_ms - self.began_ms,
             total: rates(self.total),
@@ -113,6 +111,7 @@ impl Tally {
             keys: rows(&self.keys, |row| row.name.to_vec()),
             ..v1::TopResponse::default()
         };
+
         self.total = self.total.faded(FADING);
         self.covered_ms = self.covered_ms * FADING;
         for table in [&mut self.clients, &mut self.prefixes, &mut self.keys] {
@@ -121,7 +120,7 @@ impl Tally {
         report
     }
 
-    /// Writes the name of a client's row. It has no port: many programs connect for each call.
+    /// Writes the name of a client's row into `self.name`. The name omits the port, because many programs open a new connection for each call.
     fn name_client(&mut self, Sample { source, user, .. }: Sample<'_>) {
         let ip = source.addr.map_or(0, |addr| match addr.ip() {
             std::net::IpAddr::V4(ip) => ip.to_bits().into(),
@@ -131,14 +130,14 @@ impl Tally {
         self.name.extend_from_slice(&ip.to_le_bytes());
         self.name.extend_from_slice(&user.0.to_le_bytes());
         self.name.extend_from_slice(source.agent.as_bytes());
-        // No header has this byte.
+        // A zero byte separates the user agent from the certificate name, because no HTTP header contains one.
         self.name.push(0);
         self.name.extend_from_slice(source.certificate.as_deref().unwrap_or_default().as_bytes());
     }
 }
 
 impl Sample<'_> {
-    /// Returns the call as a report shows it.
+    /// Converts the call into the example that a report displays.
     pub(in crate::service) fn describe(self, auth: &Auth) -> v1::TopCall {
         let user = auth.name_of(self.user).or(self.source.certificate.as_deref());
         v1::TopCall {

@@ -1,4 +1,4 @@
-//! Batches the reads of single keys, so that the service's cost does not grow with their number.
+//! Batches the reads of single keys, so that the work on the service's executor does not grow with their number.
 //!
 //! ```text
 //!   connection's worker       service                          owner of the keys
@@ -6,11 +6,10 @@
 //!                             Changes ───────────────────────> updates its shard
 //!                             LookUp ────────────────────────> checks and finds each key
 //!   responds <──────────────────────────────────────────────── Found
-//!   Reopen ─────────────────> an ordinary call for each forbidden key, and each value without room
+//!   Reopen ─────────────────> an ordinary call for each forbidden key, and each value beyond the worker's budget
 //! ```
 //!
-//! The first get of a batch is an ordinary call, whose checks stand for all (`dispatch/batches.rs`). Stale gets
-//! take the same way without the read index, so they follow each write that the member has answered.
+//! The first get of a batch is an ordinary call, and its checks apply to the whole batch (`dispatch/batches.rs`). Stale gets take the same path without the read index, so they see every write that this member has acknowledged.
 
 use std::sync::Arc;
 
@@ -27,35 +26,35 @@ use crate::service::response::Values;
 use crate::store::{PREFETCH_KEYS, Readable, Version, check_range};
 use crate::types::MAX_KEY_BYTES;
 
-/// The gets of one turn of a worker that need the same checks.
+/// The gets that a worker received in one iteration of its event loop, and that need the same checks.
 #[derive(Debug)]
 pub struct Gets {
     pub(in crate::service) first: Get,
-    /// The further gets, by the owner of their keys.
+    /// The gets after the first, grouped by the executor that owns their keys.
     pub(in crate::service) rest: Vec<(usize, Vec<Get>)>,
     /// The longest time that one of the requests took to arrive.
     pub(in crate::service) request_ms: u32,
 }
 
-/// The admitted gets of one batch and one owner. There is at least one.
+/// The admitted gets of one batch whose keys belong to the same shard. There is at least one.
 #[derive(Debug)]
 pub struct Group {
     pub(in crate::service) gets: Vec<Get>,
-    /// The state of the store after the changes that the owner gets before this group.
+    /// The response header. It describes the store after all changes that the owner receives before these gets.
     pub(in crate::service) header: ResponseHeader,
-    /// The caller's permissions in that state.
+    /// The key ranges that the caller may read, as of `header`.
     pub(in crate::service) readable: Readable,
     /// The time at which the batch reached the service. Deadlines count from it.
     pub(in crate::service) opened_ms: u64,
     pub(in crate::service) has_read_index: bool,
 }
 
-/// A valid read of the present version of one key.
+/// A valid read of the current version of one key, which can be part of a batch.
 #[derive(Debug)]
 pub(in crate::service) struct Get {
     pub(in crate::service) id: CallId,
     pub(in crate::service) envelope: Arc<Envelope>,
-    /// The result of the look-up. It stays `None` for a key that the caller may not read.
+    /// The result of the look-up: `Some(None)` if the key does not exist. It stays `None` if the caller may not read the key.
     found: Option<Option<Version>>,
 }
 
@@ -70,7 +69,7 @@ impl Get {
         if is_valid { Ok(Get { id, envelope, found: None }) } else { Err(envelope) }
     }
 
-    /// Takes the result for the client, unless the key is forbidden.
+    /// Takes the result for the client. Returns `None` if the caller may not read the key.
     pub(super) fn take_result(
         &mut self,
         header: ResponseHeader,
@@ -88,7 +87,7 @@ impl Get {
         point_key(&self.envelope.request).expect("a get has one key")
     }
 
-    /// Returns all that the service's checks depend on, apart from the key.
+    /// Returns everything that the service's checks depend on, apart from the key. Gets can share a batch only if these values are equal.
     fn terms(&self) -> (impl PartialEq, &Credential) {
         let Envelope { head, request, .. } = &*self.envelope;
         ((head.access, head.requires_leader, is_stale(request)), &head.credential)
@@ -117,7 +116,7 @@ impl Gets {
 }
 
 impl Group {
-    /// Returns the executor of the connections.
+    /// Returns the executor that has the connections of these gets.
     pub(in crate::service) fn origin(&self) -> usize {
         self.gets[0].id.executor.into()
     }
@@ -139,7 +138,7 @@ impl Group {
     }
 }
 
-/// Returns the key of a request that reads the present version of one key.
+/// Returns the key of a request that reads the current version of one key.
 pub(crate) fn point_key(request: &Request) -> Option<&[u8]> {
     match request {
         Request::Get(get) => Some(get.key.as_bytes()),

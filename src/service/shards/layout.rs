@@ -7,7 +7,7 @@ use foldhash::quality::FixedState;
 
 use crate::service::call_id::SERVICE_EXECUTOR;
 
-/// The number of executors from which the first one only orders and applies. Among fewer, it would idle.
+/// With at least this many executors, the first one gets no connections or shard, and only orders and applies writes. With fewer, it would be underused.
 const DEDICATED_FROM: usize = 4;
 
 /// The roles of a server's executors.

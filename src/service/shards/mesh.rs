@@ -1,7 +1,6 @@
 //! Defines the messages between the service and the other executors.
 //!
-//! Those of one sender arrive in order. So a read follows the changes that it must see, and no event
-//! follows the recall of a stream that has lost a right.
+//! The messages from one executor to another arrive in order. So a get arrives after the changes that it must see. Likewise, once a watch stream is recalled because it has lost a permission, no later event reaches it on the worker.
 
 use std::sync::Arc;
 
@@ -15,43 +14,43 @@ use crate::store::Version;
 /// A message between executors.
 #[derive(Debug)]
 pub enum Message {
-    /// An event of a call, for the service.
+    /// Passes an event of a call from its transport to the service.
     Input(CallId, Input),
-    /// An event of a call, for the executor of its connection.
+    /// Passes an output of the service to the executor that has the call's connection.
     Output(CallId, Output),
-    /// A batch of gets, for the service.
+    /// Asks the service to admit a batch of gets.
     Gets(Gets),
-    /// Gets for the owner of their keys.
+    /// Asks the owner of the keys to look up these admitted gets.
     LookUp(Group),
-    /// Gets with their results, for the executor of their connections.
+    /// Returns looked-up gets to the executor that has their connections.
     Found(Group),
-    /// Gets that the service must answer as ordinary calls.
+    /// Asks the service to handle these gets as ordinary calls.
     Reopen(Group),
-    /// A group of writes, for the service.
+    /// Asks the service to admit and propose a group of writes.
     Writes(Box<WriteGroup>),
-    /// Results of such writes, for the executor of their connections.
+    /// Returns the results of grouped writes to the executor that has their connections.
     Written(WriteResults),
-    /// Changes to the receiver's shard. They may end within a revision.
+    /// Updates the receiver's shard with these versions. They may include only a part of the last revision.
     Changes(Vec<Version>),
-    /// The receiver's shard is empty now.
+    /// Empties the receiver's shard, because the store was cleared.
     Clear,
-    /// An owner has handled further changes and gets.
+    /// Reports to the service that an owner has processed more changes and gets.
     Handled {
-        /// The sender.
+        /// The executor that sends this report.
         owner: usize,
-        /// The number of changes and gets.
+        /// The number of changes and gets processed since the previous report.
         keys: usize,
     },
-    /// The receiver sends the events of this stream from now on.
+    /// Offloads a watch stream to the receiver, which sends its events from now on.
     Lend(CallId, Loan),
-    /// The next events, for the streams that the receiver has.
+    /// Passes the next events to a worker that has offloaded watch streams.
     Events(Arc<Batch>),
-    /// The receiver returns this stream, unless it has done so.
+    /// Asks a worker to return an offloaded watch stream, unless it has already done so.
     Recall(CallId),
-    /// The service sends the events of this stream again.
+    /// Returns an offloaded watch stream to the service, which sends its events from now on.
     Return(CallId, Returned),
-    /// The progress of the streams that an executor has.
+    /// Reports to the service how far a worker's offloaded watch streams have got.
     Relayed(Relayed),
-    /// The last connection of a stopping worker has ended.
+    /// Reports that the last connection of a stopping worker has ended.
     Drained,
 }

@@ -1,14 +1,12 @@
-//! Sends events to the streams that the service has lent to this executor (`loans.rs`).
+//! Sends events to the watch streams that the service has offloaded to this worker (`loans.rs`).
 //!
 //! ```text
 //!   a batch of events ── index ──> the queue of each stream ── its client's credit ──> a response
 //! ```
 //!
-//! A stream whose queue is full goes back to the service, which reads its events from the store. That costs
-//! the first executor much, so a queue has room for a burst: one turn of writes can bring megabytes of events,
-//! however fast the client reads. A long queue gives its room up when the others need it.
+//! A stream whose queue is full is returned to the service, which then reads its events from the store. That is expensive for the first executor, so a queue is large enough for a burst: one batch of writes can produce megabytes of events, however fast the client reads. A stream with a long queue is also returned if other streams need the memory.
 //!
-//! All streams go back once none gets events, because each write wakes an executor that has one.
+//! All streams are returned once none of them gets events, because each write wakes every worker that has an offloaded stream.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -24,39 +22,39 @@ use crate::service::watchers::{Slot, Watchers};
 use crate::store::{Event, Events};
 use crate::types::Revision;
 
-/// The number of useless batches in a row after which the streams are returned. Each stream adds one, because
-/// its return costs about as much.
+/// The streams are returned to the service after this many consecutive batches without a matching event. The threshold rises by one for each stream, because returning a stream costs about as much as a batch.
 const QUIET_BATCHES: usize = 8;
 
-/// A queue may grow to this fraction of the executor's budget, if that exceeds [`Limits::relayed_bytes`].
+/// A stream's queue may grow to the worker's budget divided by this number, or to [`Limits::relayed_bytes`] if that is larger.
 const BURST_PARTS: usize = 4;
-/// Such long queues stay only while all queues together have at most this fraction of the budget.
+/// Queues above [`Limits::relayed_bytes`] are tolerated only while all queues together use at most the worker's budget divided by this number.
 const CROWDED_PARTS: usize = 2;
 
-/// The lent streams of one executor.
+/// The watch streams that are offloaded to one worker, with their queued events.
 pub(super) struct Relay {
-    /// All are parked.
+    /// The watchers of all streams. They always stay parked, and serve only as an index from keys to streams.
     watchers: Watchers<CallId>,
     streams: BTreeMap<CallId, Queue>,
     /// The header of the last batch.
     header: ResponseHeader,
-    /// The size of all queues.
+    /// The total size of the events in all queues.
     pub(super) queued_bytes: usize,
-    /// The first needed revision in the last report.
+    /// The first needed revision that was last reported to the service.
     reported: Revision,
-    /// The number of batches since a stream was lent or had an event.
+    /// The number of batches since a stream was last added or had an event.
     quiet_batches: usize,
 }
 
+/// The unsent events of one offloaded stream.
 #[derive(Default)]
 struct Queue {
     slots: Vec<Slot>,
-    /// In the order of their revisions.
+    /// The unsent events with their watchers, in revision order.
     events: VecDeque<(Slot, Event)>,
     len_bytes: usize,
-    /// The size of the events of the last revision.
+    /// The size of the queued events of the newest revision.
     revision_bytes: usize,
-    /// It has stopped taking events, so its last revision may lack some.
+    /// True once the queue has stopped accepting events. Its newest revision may then be incomplete.
     is_full: bool,
     sent_bytes: usize,
 }
@@ -78,7 +76,7 @@ impl Queue {
 
     /// Returns whether the queue exceeds its own limit.
     fn is_too_long(&self, limits: &Limits) -> bool {
-        // A response ends with a whole revision, and only the service can send it in fragments.
+        // A response must end with a whole revision. If that could exceed the size at which a response needs fragments, allow no burst, because only the service can send fragments.
         let may_need_fragments = limits.part_bytes + self.revision_bytes > limits.relayed_bytes();
         let burst_bytes = if may_need_fragments { 0 } else { limits.shard_bytes / BURST_PARTS };
         self.len_bytes > limits.relayed_bytes().max(burst_bytes)
@@ -112,8 +110,7 @@ impl Relay {
         self.streams.is_empty()
     }
 
-    /// Returns a stream to give back: any if all have been quiet for long, or one whose long queue takes room
-    /// that others need.
+    /// Chooses a stream to return to the service: any stream if all have been quiet for long, or else the one with the longest queue if other streams need its memory.
     pub(super) fn next_unwanted(&self, limits: &Limits) -> Option<CallId> {
         if self.quiet_batches >= QUIET_BATCHES + self.streams.len() {
             return self.streams.keys().next().copied();
@@ -137,8 +134,7 @@ impl Relay {
         self.quiet_batches = 0;
     }
 
-    /// Queues the events of a batch, while all queues stay below `room_bytes`. Returns the streams that
-    /// had none before, or are full now.
+    /// Adds the events of a batch to the queues of the matching streams. A queue becomes full if it is too long, or if all queues together exceed `room_bytes`. Returns the streams whose queues were empty before, or are full now.
     pub(super) fn enqueue(
         &mut self,
         batch: &Batch,
@@ -168,8 +164,7 @@ impl Relay {
         calls
     }
 
-    /// Takes whole revisions of a stream's events, until they exceed `max_bytes`. Returns their size,
-    /// and the response.
+    /// Removes whole revisions from a stream's queue until their size reaches `max_bytes`. Returns that size and the response, or `None` if no event is queued.
     pub(super) fn respond(&mut self, id: CallId, max_bytes: usize) -> Option<(usize, Output)> {
         let queue = self.streams.get_mut(&id)?;
         let mut taken = Vec::new();
@@ -182,16 +177,22 @@ impl Relay {
             last = event.version.revision();
             taken.push((slot, event));
         }
-        taken.first()?;
+
+        if taken.is_empty() {
+            return None;
+        }
         queue.len_bytes -= bytes;
         queue.sent_bytes += bytes;
         self.queued_bytes -= bytes;
         self.watchers.sent_events += taken.len() as u64;
+
         let mut header = self.header;
         match queue.events.is_empty() {
             true => queue.events = VecDeque::new(),
             false => header.revision = last.0.cast_signed(),
         }
+
+        // Send one response for each watcher. The sort is stable, so its events stay in order.
         taken.sort_by_key(|(slot, _)| *slot);
         let mut taken = taken.into_iter().peekable();
         let mut parts = Vec::new();
@@ -207,7 +208,7 @@ impl Relay {
         Some((bytes, Output::More(Response::Watch(Several(parts)))))
     }
 
-    /// Ends the loan of a stream, and drops its queue.
+    /// Removes an offloaded stream and drops its queue. Returns the state from which the service continues it.
     pub(super) fn give_back(&mut self, id: CallId, awaits_credit: bool) -> Option<Returned> {
         let queue = self.streams.remove(&id)?;
         self.queued_bytes -= queue.len_bytes;
@@ -223,7 +224,7 @@ impl Relay {
         Some(Returned { watchers, awaits_credit, sent_bytes: queue.sent_bytes })
     }
 
-    /// Returns the progress since the last call, if there is any.
+    /// Returns a progress report for the service, or `None` if nothing has changed since the last report.
     pub(super) fn report(&mut self, executor: u16) -> Option<Relayed> {
         let needed = self.streams.values().map(|queue| self.first_unsent(queue)).min();
         let needed = needed.unwrap_or(self.reported);
@@ -260,7 +261,7 @@ mod tests {
     struct Worker {
         shard: Shard,
         revision: Revision,
-        /// The streams that have gone back to the service.
+        /// The streams that the worker has returned to the service.
         returned: Vec<u8>,
         /// The number of events that were sent.
         sent_events: u64,
@@ -348,7 +349,7 @@ mod tests {
                 worker.put(0, 1, 64 * KIB);
                 puts += 1;
             }
-            // The first event was sent.
+            // The first event was sent at once, so it does not count against the queue.
             assert_eq!(puts, 1 + 16 * queue_mib, "with a budget of {shard_mib} MiB");
         }
     }

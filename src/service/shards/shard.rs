@@ -1,8 +1,6 @@
-//! The part of the service on a worker: batches the gets and the small writes of its connections (`gets.rs`,
-//! `writes.rs`), looks up the gets of its shard of the keys, and sends the events of busy watches (`relay.rs`).
+//! Implements the part of the service that runs on a worker. It batches the gets and the small writes of the worker's connections (`gets.rs`, `writes.rs`), looks up gets in its shard of the keys, and sends the events of busy watch streams (`relay.rs`).
 //!
-//! A shard knows no leader and no users. It never waits for memory: a response that does not fit in its own
-//! budget goes back to the service.
+//! A worker has no information on the leader or on users. It never waits for memory: a response that does not fit in its own budget is left to the service.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
@@ -21,30 +19,30 @@ use crate::service::methods::Mode;
 use crate::service::response::Encode;
 use crate::store::{Garbage, PREFETCH_KEYS, Table, Version};
 
-/// The most batches that take further gets, and groups that take further writes. Each is compared with all of them.
+/// The maximum number of open get batches, and of open write groups. It is small because each new request is compared with all of them.
 const MAX_OPEN_BATCHES: usize = 8;
 
-/// One executor's part of the keys and of the watches.
+/// The state machine of one worker: its shard of the keys, its open batches, and its offloaded watch streams.
 pub struct Shard {
     executor: usize,
     layout: Layout,
     limits: Limits,
-    /// The present versions. They share their memory with the store.
+    /// The current version of each key in this shard. The versions share their memory with the store.
     pub keys: Table<Version>,
-    /// The handled changes and gets since the last [`Message::Handled`].
+    /// The number of changes and gets processed since the last [`Message::Handled`].
     unreported_keys: usize,
-    /// The gets of this turn.
+    /// The batches of gets that were collected since the last flush.
     open: Vec<Gets>,
-    /// The small writes of this turn. An address has at most one group.
+    /// The groups of small writes that were collected since the last flush. A client address has at most one open group.
     groups: Vec<OpenGroup>,
     relay: Relay,
-    /// The size of each response of this shard that its client has not taken, and whether it is the last.
+    /// For each call with an unread response that this worker produced: the response's size, and whether it is the call's last.
     unread: BTreeMap<CallId, (usize, bool)>,
     unread_bytes: usize,
     actions: VecDeque<ShardAction>,
 }
 
-/// One action of a shard.
+/// An action that a worker's shard asks its driver to execute.
 #[derive(Debug)]
 pub enum ShardAction {
     /// Pass this to the transport of the call.
@@ -85,7 +83,7 @@ impl Shard {
                 self.output(id, Output::End(Ok(None)));
             }
             Input::Cancel => {
-                // The service would ignore a cancellation that overtakes its call.
+                // Send the open batches first. The service would ignore a cancellation that arrives before its call.
                 self.flush();
                 self.pass_on(id, input);
             }
@@ -94,7 +92,7 @@ impl Shard {
         }
     }
 
-    /// Sends the open gets and writes. Call it at the end of each turn that had an input.
+    /// Sends the collected gets and writes to the service. Call this at the end of each event-loop iteration that had an input.
     pub fn flush(&mut self) {
         self.flush_writes();
         self.flush_gets();
@@ -120,7 +118,7 @@ impl Shard {
         }
     }
 
-    /// Tells the service how far the watches are. Call it a few times a second.
+    /// Reports the progress of the offloaded watch streams to the service. Call this a few times per second.
     pub fn report(&mut self) {
         if let Some(report) = self.relay.report(self.executor as u16) {
             self.send(SERVICE_EXECUTOR, Message::Relayed(report));
@@ -132,7 +130,7 @@ impl Shard {
         self.actions.pop_front()
     }
 
-    /// Returns whether no memory is in use for calls, as must be the case without open ones.
+    /// Returns whether no memory is in use for calls. This must hold whenever no call is open.
     #[must_use]
     pub fn is_at_rest(&self) -> bool {
         self.relay.is_empty() && self.relay.queued_bytes + self.unread_bytes == 0
@@ -158,11 +156,12 @@ impl Shard {
         self.actions.extend(self.open.drain(..).map(send));
     }
 
-    /// Adds a call other than a get to a group of writes, or passes it on.
+    /// Handles a new call that is not a get: adds it to a group of writes if possible, or else forwards it to the service.
     fn open(&mut self, id: CallId, envelope: Arc<Envelope>) {
         match Candidate::new(id, envelope, self.limits.txn) {
             Ok(write) => self.add_write(write),
             Err(envelope) => {
+                // Send the client's open group first, so that its writes keep their order.
                 if envelope.request.method().row().mode == Mode::Write {
                     self.close_group_of(envelope.head.client);
                 }
@@ -227,7 +226,7 @@ impl Shard {
         self.send(group.origin(), Message::Found(group));
     }
 
-    /// Reports the progress to the service, in steps that are worth a message.
+    /// Counts processed changes and gets, and reports them to the service once there are enough to justify a message.
     fn count_handled(&mut self, keys: usize) {
         self.unreported_keys += keys;
         if self.unreported_keys >= self.limits.turn_keys {
@@ -236,7 +235,7 @@ impl Shard {
         }
     }
 
-    /// Responds to gets of this executor's connections, and leaves the unusual ones to the service.
+    /// Responds to looked-up gets of this worker's connections. Sends a get back to the service if its key is forbidden, or if its value exceeds this worker's budget.
     fn answer(&mut self, mut group: Group) {
         for mut get in std::mem::take(&mut group.gets) {
             let result = get.take_result(group.header);
@@ -283,7 +282,7 @@ impl Shard {
         }
     }
 
-    /// Returns the part of the budget that unread responses leave.
+    /// Returns the worker's budget minus the memory of its unread responses.
     fn room_bytes(&self) -> usize {
         self.limits.shard_bytes.saturating_sub(self.unread_bytes)
     }
@@ -294,7 +293,7 @@ impl Shard {
         self.output(id, output);
     }
 
-    /// Notes that a response needs no memory any more. Returns whether it was one of this shard.
+    /// Releases the memory of a call's unread response. Returns false if this worker had produced none for that call.
     fn taken(&mut self, id: CallId) -> bool {
         self.unread.remove(&id).inspect(|(bytes, _)| self.unread_bytes -= bytes).is_some()
     }

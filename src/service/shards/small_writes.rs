@@ -1,4 +1,4 @@
-//! The parts of the handlers of writes that need no state, so that a worker can run them (`writes.rs`).
+//! Exposes the stateless parts of the write handlers, so that a worker can build the commands and responses of grouped writes (`writes.rs`).
 
 use crate::proto::etcdserverpb::ResponseHeader;
 use crate::service::error::Error;
@@ -8,7 +8,7 @@ use crate::service::response::Parted;
 use crate::store::{Effect, TxnLimits};
 use crate::types::Command;
 
-/// Returns the command of a valid put or delete of one key, unless it reads the key's value and so needs a budget.
+/// Returns the command for a valid put or delete of one key. Returns `None` if the request reads the key's value, because it then needs a budget.
 pub(super) fn command(request: &Request, limits: TxnLimits) -> Option<Command> {
     match request {
         Request::Set(set) => native::set_command(set).ok(),
@@ -19,7 +19,7 @@ pub(super) fn command(request: &Request, limits: TxnLimits) -> Option<Command> {
     }
 }
 
-/// Returns the response to such a request, or to a transaction, once it is applied.
+/// Builds the response to a grouped put, delete or transaction from the effect of applying it.
 pub(super) fn response(
     request: &Request,
     header: ResponseHeader,

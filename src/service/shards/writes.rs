@@ -1,20 +1,16 @@
-//! Groups the small writes of a worker, so that the service does little more for each than to apply it.
+//! Groups the small writes of a worker, so that the service has little more to do for each write than to apply it.
 //!
 //! ```text
 //!   connection's worker                  service (`dispatch/groups.rs`)
-//!   encodes the writes of one turn
+//!   encodes the writes of one iteration
 //!   Writes ────────────────────────────> checks the caller once, and the permission of each write
 //!                                        copies the commands into the log's next entry
 //!   builds the responses <────────────── Written
 //! ```
 //!
-//! The writes of a group have one address, one credential and one lane. So one check of the member and of the login
-//! holds for all, they take their client's turn, and no delete leads a put past the wait for memory. A lone write is
-//! an ordinary call.
+//! The writes of a group have the same client address, credential and lane. So one check of the member's state and of the login covers all of them, and they count against one client in the fair queue. Since a lane holds one kind of write, a put cannot skip the wait for memory by being grouped with a delete. A lone write is sent as an ordinary call.
 //!
-//! Calls that are open at the same time have no order. But a program that sends a put and then a delete without waiting
-//! gets that order on one executor, and should not lose it on several. So a write that cannot join the open group of its
-//! address ends that group.
+//! Concurrent calls have no guaranteed order. But a program that sends a put and then a delete without waiting gets that order on a server with one executor, and should not lose it on several. So a write that cannot join the open group of its address closes that group first.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -32,7 +28,7 @@ use crate::service::methods::Request;
 use crate::store::{Effect, TxnLimits};
 use crate::types::{EntryBuilder, EntryKind, Revision, UserId};
 
-/// The size at which a group is sent before the end of the turn.
+/// A group is sent as soon as it reaches this size, without waiting for the end of the event-loop iteration.
 const MAX_GROUP_BYTES: usize = 128 << 10;
 
 /// A valid write whose command depends on no state of the service.
@@ -40,43 +36,42 @@ const MAX_GROUP_BYTES: usize = 128 << 10;
 pub(in crate::service) struct SmallWrite {
     pub(in crate::service) id: CallId,
     pub(in crate::service) envelope: Arc<Envelope>,
-    /// The size of its command, without a user.
+    /// The size of the write's command, not counting the user that the service adds.
     pub(in crate::service) len_bytes: usize,
-    /// Its request is a transaction. This spares the service a read of the other requests, which are in the
-    /// cache of another core.
+    /// True if the request is a transaction. With this flag the service need not read other requests, whose memory is in another core's cache.
     is_txn: bool,
 }
 
-/// A write with the command that its handler would log.
+/// A write that can join a group, with the command that its handler would propose.
 pub(super) struct Candidate {
     write: SmallWrite,
     command: Write,
     lane: Lane,
 }
 
-/// A group that takes further writes. It has at least one.
+/// A group that still accepts more writes. It has at least one.
 pub(super) struct OpenGroup {
     candidates: Vec<Candidate>,
     len_bytes: usize,
 }
 
-/// At least two writes of one turn of a worker that need the same checks.
+/// Two or more writes that a worker received in one iteration of its event loop, and that need the same checks.
 #[derive(Debug)]
 pub struct WriteGroup {
     pub(in crate::service) lane: Lane,
-    /// The writes that the service has not passed on.
+    /// The writes that the service has not yet passed to the replica.
     pub(in crate::service) writes: VecDeque<SmallWrite>,
-    /// The commands of all writes. They name no user.
+    /// The encoded commands of all writes, without a user. The service adds the user when it proposes them.
     commands: EntryBuilder,
-    /// The size of the commands that the service has passed on.
+    /// The size of the leading commands that the service has already passed to the replica.
     taken_bytes: usize,
-    /// The shortest time until the deadline of a write.
+    /// The shortest timeout among the writes.
     pub(in crate::service) timeout_ms: Option<u64>,
     /// The longest time that one of the requests took to arrive.
     pub(in crate::service) request_ms: u32,
 }
 
-/// Applied writes of one worker's connections.
+/// The results of applied writes, for the worker that has their connections.
 #[derive(Debug)]
 pub struct WriteResults {
     /// The header of all responses, apart from the revision.
@@ -132,7 +127,7 @@ impl Candidate {
         self.write.envelope.head.client
     }
 
-    /// Returns all that the service's checks and queues depend on, apart from the keys and the deadline.
+    /// Returns everything that the service's checks and queues depend on, apart from the keys and the deadline. Writes can share a group only if these values are equal.
     fn terms(&self) -> (Lane, IpAddr, impl PartialEq, &Credential) {
         let head = &self.write.envelope.head;
         (self.lane, head.client, (head.access, head.requires_leader), &head.credential)
@@ -162,7 +157,7 @@ impl OpenGroup {
         self.len_bytes >= MAX_GROUP_BYTES
     }
 
-    /// Encodes the writes, or returns the only one.
+    /// Encodes the writes into a group for the service. If there is only one write, returns it as `Err`, to be sent as an ordinary call.
     pub(super) fn close(mut self) -> Result<WriteGroup, SmallWrite> {
         if self.candidates.len() == 1 {
             return Err(self.candidates.remove(0).write);
@@ -176,6 +171,7 @@ impl OpenGroup {
             timeout_ms: None,
             request_ms: 0,
         };
+
         for Candidate { write, command, .. } in self.candidates {
             match command {
                 Write::Command(command) => group.commands.push(&command),
@@ -213,7 +209,7 @@ impl WriteResults {
         self.results.len()
     }
 
-    /// Returns the end of each call.
+    /// Builds the responses, and returns the output that ends each call.
     pub(super) fn into_outputs(self) -> impl Iterator<Item = (CallId, Output)> {
         self.results.into_iter().map(move |WriteResult { id, envelope, revision, effect }| {
             let header = ResponseHeader { revision: revision.0.cast_signed(), ..self.header };

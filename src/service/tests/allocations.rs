@@ -3,13 +3,13 @@
 use super::*;
 
 const CALLS: usize = 500;
-/// A batch has a few vectors that grow by doubling.
+/// The allocations that are allowed for a whole batch of calls, whose few vectors grow by doubling.
 const BATCH_ALLOCATIONS: u64 = 80;
 
-/// Returns the number of allocations of a batch of calls, on a server that has seen them before.
+/// Returns the number of allocations for a batch of calls, after warming the server up with the same calls.
 fn allocations(solo: &mut Solo, request: impl Fn(usize) -> Request) -> u64 {
     let mut count = 0;
-    // The list of a key's older versions doubles, but not for the sixth.
+    // A key's list of older versions grows by doubling. Only the last round is counted: it adds the sixth older version, which needs no growth.
     for _ in 0..7 {
         let requests: Vec<_> = (0..CALLS).map(|key| Input::open(HEAD, request(key))).collect();
         let counted = allocation_counter::measure(|| {
@@ -27,7 +27,7 @@ fn allocations(solo: &mut Solo, request: impl Fn(usize) -> Request) -> u64 {
 
 #[test]
 fn a_put_allocates_only_its_version() {
-    // As after decoding, the buffers are shared already.
+    // The requests are cloned from these, so their buffers are already shared, as they are after decoding.
     let puts: Vec<_> = (0..CALLS).map(|key| put(key, 64)).collect();
     let count = allocations(&mut ready(Limits::default()), |key| Request::Put(puts[key].clone()));
     assert!(count <= CALLS as u64 + BATCH_ALLOCATIONS, "{count}");

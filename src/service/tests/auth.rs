@@ -1,4 +1,4 @@
-//! Tests of access control. `tests/process/auth.rs` walks all methods on real servers.
+//! Tests access control. `tests/process/auth.rs` also tests every method on real servers.
 
 use std::assert_matches;
 
@@ -181,7 +181,7 @@ impl Solo {
         None
     }
 
-    /// Opens a call in slot [`STREAM`], and returns its refusal.
+    /// Opens a call in slot [`STREAM`], and returns the text of its error if it is rejected.
     fn open_as(&mut self, credential: &Credential, request: Request) -> Option<String> {
         let is_watch = request.method() == Method::Watch;
         let head = Head { access: Access::Admin, ..head(credential.clone()) };
@@ -199,7 +199,7 @@ impl Solo {
         (0..5).for_each(|_| drop(self.run(1)));
     }
 
-    /// Asserts that all methods but the public ones refuse a credential, with one of these errors.
+    /// Asserts that every method that is not public rejects a credential with one of `errors`.
     fn assert_refused_everywhere(&mut self, credential: &Credential, errors: &[AuthError]) {
         for method in Method::VARIANTS {
             let request = method.decode(Bytes::new(), TxnLimits::DEFAULT).unwrap();
@@ -379,7 +379,7 @@ fn only_the_present_password_logs_in() {
         options,
         ..Default::default()
     }));
-    // The Go library that etcd uses has made this hash.
+    // This hash comes from the Go bcrypt library that etcd uses, so a migrated user can still log in.
     let name = "moved".into();
     let hashed_password =
         "JDJhJDA0JDNlWDZ3ZVBNeENNTk8vTmlZRS9qaU8uZjZ6b2l6LkdCSXNEV3FXcDBUcnZCNW42Z2JRZm15".into();

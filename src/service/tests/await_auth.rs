@@ -1,4 +1,4 @@
-//! Tests of `await-auth`. `tests/process/auth.rs` tries it on real servers, also over HTTP.
+//! Tests `await-auth`, which blocks key access to a new store until access control is on. `tests/process/auth.rs` tests it on real servers, also over HTTP.
 
 use super::auth::{ROOT, guard};
 use super::shards::filled;

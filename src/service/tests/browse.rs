@@ -1,4 +1,4 @@
-//! Tests of `Browse`. `auth.rs` has its rights, and `cost.rs` its work.
+//! Tests the `Browse` call. `auth.rs` tests its permissions, and `cost.rs` its work per time slice.
 
 use std::assert_matches;
 use std::collections::BTreeMap;
@@ -24,7 +24,7 @@ impl Solo {
         self.call(Request::Browse(request.clone()))
     }
 
-    /// Follows `next` to the end. Returns the sums and the number of calls.
+    /// Requests all pages by following `next`. Returns the totals of each entry, and the number of calls.
     fn browse_all(&mut self, mut request: BrowseRequest) -> (Sums, usize) {
         let mut sums = Sums::new();
         let mut calls = 0;

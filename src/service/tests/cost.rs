@@ -1,4 +1,4 @@
-//! Tests that no request takes many steps between two pauses, or more memory than it was admitted with.
+//! Tests that no request does much work without yielding, or uses more memory than was reserved at its admission.
 
 use std::assert_matches;
 
@@ -12,13 +12,13 @@ use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::store::{StoreError, steps};
 
 const TURN_KEYS: usize = 64;
-/// The most real steps for a unit of the meter. The count of a past revision checks 32 events for one.
+/// The maximum number of real steps for one unit of the store's work meter. Counting keys at a past revision checks 32 events per unit.
 const STEPS_PER_UNIT: u64 = 40;
-/// The most units between two pauses: the budget of apply, its trim, and the sort of a block of events.
+/// The maximum units of work between two yields. It covers the budget of apply, the trimming after it, and sorting a block of events.
 const MAX_UNITS: u64 = 8 << 10;
-/// The most memory for a byte that was admitted.
+/// The maximum bytes of memory for each byte that was admitted.
 const MEMORY_FACTOR: i64 = 8;
-/// The memory by which buffers and tables may grow at once.
+/// The extra memory that is tolerated because buffers and tables grow in steps.
 const GROWTH_BYTES: i64 = 256 << 10;
 
 const LARGE_BYTES: usize = 64 << 10;
@@ -27,12 +27,12 @@ const DELETED_KEYS: usize = 20_000;
 const HOT_KEYS: usize = 64;
 const HISTORY: usize = 12_800;
 
-/// A server whose steps between two pauses are checked.
+/// A server that checks, at each yield, how much work was done since the previous one.
 struct Metered {
     solo: Solo,
-    /// The real steps and the work of the store at the last pause.
+    /// The store's count of real steps and of metered work at the last yield.
     last: (u64, u64),
-    /// The most bytes that were admitted and not applied.
+    /// The highest number of bytes that were admitted but not yet applied.
     admitted_bytes: usize,
 }
 
@@ -340,7 +340,7 @@ fn puts_that_keep_values_are_admitted_as_if_these_had_grown() {
         assert!(solo.call_all(HEAD, puts).iter().all(Result::is_ok));
     };
     write(&mut solo, Bytes::new());
-    // These are ahead of the others in the log, but not applied when those are admitted.
+    // These writes precede the later puts in the log, but are not yet applied when those puts are admitted.
     for number in 0..8 {
         let value = vec![7; 512 << 10].into();
         solo.input(100 + number, Input::open(HEAD, txn(put_of('l', number, value))));
@@ -348,7 +348,7 @@ fn puts_that_keep_values_are_admitted_as_if_these_had_grown() {
     for slot in 0..60 {
         solo.input(slot, Input::open(HEAD, Request::Txn(txn_of((0..8).map(keep_value)))));
     }
-    // The leader does not compact in between if it has logged all of them at once.
+    // If the leader logs all of these writes at once, it cannot insert a compaction between them.
     let mut open = 68;
     let mut most_bytes = 0;
     while open > 0 {
@@ -482,7 +482,7 @@ fn a_request_is_decoded_within_the_memory_that_it_was_admitted_with() {
         let watch = pb::WatchCreateRequest { filters: vec![0; filters], ..Default::default() };
         pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(watch)) }.encode_to_vec()
     };
-    // A group with a malformed transaction, which decoding skips.
+    // A protobuf group that contains a malformed transaction. The decoder skips groups.
     let group =
         [&[0x23, 0x12, 0x02, 0x22, 0x7f, 0x24][..], &empty(100_000).encode_to_vec()].concat();
     let too_many = Err(StoreError::TooManyOperations.into());
@@ -524,7 +524,7 @@ fn only_the_requests_whose_elements_are_counted_have_repeated_fields() {
     for service in pool.services() {
         for declared in service.methods() {
             let method = Method::by_path(&format!("/{}/{}", service.full_name(), declared.name()));
-            // The calls of a pipeline are decoded one at a time.
+            // A pipeline is exempt, because its calls are decoded one at a time.
             if let Some(method) = method.filter(|it| *it != Method::Pipeline) {
                 assert_eq!(
                     has_repeated(&declared.input()),

@@ -1,4 +1,4 @@
-//! Tests of the details of a denied permission.
+//! Tests the details that a caller gets when a permission is denied.
 
 use super::auth::{ROOT, grant, guarded_with};
 use super::*;

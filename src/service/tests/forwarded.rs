@@ -12,7 +12,7 @@ fn a_stalled_leader_with_ample_memory_queues_a_limited_amount() {
         (0..1000).for_each(|_| batch.push(&command));
         let commands = Bytes::copy_from_slice(batch.body());
 
-        // Followers may exceed their share, and then only the leader can stop them.
+        // Followers may forward more than their share, so the leader itself must bound its queue.
         let mut solo = Solo::new(Limits::default(), 16 << 30).ready();
         solo.is_disk_hung = true;
         for id in 0..100 {

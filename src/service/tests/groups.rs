@@ -1,4 +1,4 @@
-//! Tests of the groups of writes on four executors. The simulator runs them under faults.
+//! Tests how workers group writes, on a server with four executors. The simulator tests the same under faults.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use super::*;
 use crate::replica::{Backpressure, WriteKind};
 use crate::store::AuthError::PermissionDenied;
 
-/// A value that is nearly the largest in a group.
+/// A value size just below the maximum for a write that can join a group.
 const VALUE_BYTES: usize = 8_000;
 
 type Answers = BTreeMap<usize, Result<BytesMut, Error>>;
@@ -148,7 +148,7 @@ fn the_writes_of_an_address_keep_their_order_across_lanes_and_groups() {
         server.input(slot, Input::open(HEAD, request));
     }
 
-    // Both kinds of response begin with their header.
+    // Put and delete responses both begin with their header, so they can be decoded as a message that has only a header.
     let revision = |bytes| pb::CompactionResponse::decode(bytes).unwrap().header.unwrap().revision;
     let revisions = Vec::from_iter(server.answers_within(2).into_values().flatten().map(revision));
     assert!(revisions.is_sorted_by(|one, next| one + 1 == *next), "{revisions:?}");
@@ -241,7 +241,7 @@ fn a_cancelled_write_is_dropped_only_if_it_still_waits_and_the_others_keep_their
     assert_eq!(server.solo.service.pending_writes(), 3 * share - 1);
     assert_eq!(server.answers_within(100).len(), 3 * share);
 
-    // The last write of a turn may be alone, but it is sent last too.
+    // The last write before a flush may be sent alone instead of in a group, but it is still sent last.
     let revisions = Vec::from_iter((0..3 * share).filter_map(|key| server.revision_of(key)));
     assert_eq!((server.revision_of(waiting), revisions.len()), (None, 3 * share - 1));
     assert!(revisions.is_sorted_by(|one, next| one + 1 == *next), "each is applied once");
@@ -286,7 +286,7 @@ fn a_grouped_transaction_reserves_its_response() {
     let mut server = filled(limits, 20, 10_000);
     (0..20).for_each(|key| server.input(key, Input::open(HEAD, update(key, 1))));
 
-    // The client reads nothing, and may hold half of the budget.
+    // The client reads no responses, so it is admitted only until it holds half of the response budget.
     let first = server.answers_within(5);
     assert!((4..=6).contains(&first.len()), "{}", first.len());
     assert!(first.values().flatten().all(|response| response.len() > 10_000));

@@ -10,7 +10,7 @@ use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::store::{AuthError, Effect, MAX_TXN_VISITS, Reader, Store, StoreError};
 use crate::types::{Command, Format};
 
-/// Numbers of keys and sizes of values that exceed the limit of apply.
+/// Key counts and value sizes that exceed what apply may return: `MANY` by the number of keys, and `HEAVY` by their size.
 const MANY: (usize, usize) = (MAX_TXN_VISITS + 100, 1);
 const HEAVY: (usize, usize) = (340, 100_000);
 
@@ -26,7 +26,7 @@ fn loaded(size: (usize, usize)) -> Solo {
     solo
 }
 
-/// Compares responses with those of apply in the format that has no limit.
+/// Asserts that each response equals the one that apply gives in the old store format, which has no limit.
 fn assert_unlimited(size: (usize, usize), requests: impl IntoIterator<Item = pb::TxnRequest>) {
     let mut solo = loaded(size);
     let mut unlimited = Store::new(1, false, 128);
@@ -75,7 +75,7 @@ fn all_versions(result: CompareResult) -> Vec<pb::Compare> {
 }
 
 impl Solo {
-    /// Takes the parts of the call in slot [`STREAM`], and calls `between` after each.
+    /// Takes the response chunks of the call in slot [`STREAM`], and calls `between` after each.
     fn parts(&mut self, mut between: impl FnMut(&mut Solo, Response)) -> Result<(), Error> {
         loop {
             for (_, output) in self.run(1).into_iter().filter(|(call, _)| *call == id(STREAM)) {
@@ -93,7 +93,7 @@ impl Solo {
         }
     }
 
-    /// Opens a large delete, and runs `ahead` in the log between its refusal and its second proposal.
+    /// Opens a large delete, and commits `ahead` after apply has rejected that delete and before it is proposed again.
     fn delete_behind(&mut self, credential: Credential, ahead: Request) {
         let head = Head { credential, ..HEAD };
         self.input(STREAM, Input::open(head, Request::DeleteRange(delete_all())));

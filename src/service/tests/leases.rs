@@ -13,7 +13,7 @@ impl Solo {
         self.call::<()>(Request::LeaseGrant(pb::LeaseGrantRequest { id, ttl })).unwrap();
     }
 
-    /// Lets time pass until there is no lease. Returns how long that took.
+    /// Advances the clock until all leases have expired. Returns how long that took.
     pub(super) fn expire_all(&mut self) -> u64 {
         let began_ms = self.now_ms;
         while self.service.replica.store().leases().len() > 0 && self.now_ms < began_ms + 60_000 {
@@ -115,8 +115,7 @@ fn a_retried_lock_survives_the_cancellation_of_its_first_call() {
     assert_eq!(solo.read::<LockResponse>(1)[0].key, "a/2");
 }
 
-/// Opens a call in slot [`STREAM`], and runs `between` after each of its turns. Returns the response and
-/// the number of turns.
+/// Opens a call in slot [`STREAM`], and runs `between` after each of its time slices. Returns the response and the number of time slices.
 fn in_turns(
     solo: &mut Solo,
     request: Request,
@@ -186,7 +185,7 @@ fn a_renewal_that_the_leader_has_received_goes_before_the_tick_and_queued_writes
     while left_ms(&solo) >= 25 {
         solo.run(25);
     }
-    // The queue is full, and no turn is given before the tick that would end the lease.
+    // Fill the write queue, and run no time slice before the tick that would expire the lease.
     let delete =
         pb::DeleteRangeRequest { key: vec![1; MAX_KEY_BYTES].into(), ..Default::default() };
     for slot in STREAM + 1..STREAM + 17_000 {
@@ -235,7 +234,7 @@ fn without_access_control_leases_are_refused_only_before_they_would_stop_puts() 
         (0, 76, 0, Err(Error::TooManyEmptyLeases)),
         (50, 28, 0, Err(Error::TooManyEmptyLeases)),
         (60, 18, 0, Ok(())),
-        // The program and its buffers take most of a small limit.
+        // The process itself and its buffers take most of a small memory limit.
         (0, 28, 80, Err(Error::TooManyEmptyLeases)),
     ] {
         let mut solo = Solo::new(Limits::default(), LIMIT_BYTES).ready();
@@ -248,7 +247,7 @@ fn without_access_control_leases_are_refused_only_before_they_would_stop_puts() 
             store.replay(Command::Set { key, value });
         }
         for id in 1..=LIMIT_BYTES * lease_percent / 100 / LEASE_BYTES {
-            // The server chooses only positive ids.
+            // Negative ids cannot collide with those that the server chooses, which are positive.
             let id = -(id as i64);
             store.replay(Command::Lease(LeaseCommand::Grant { id, ttl_s: 3_600 }));
         }

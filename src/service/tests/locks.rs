@@ -20,7 +20,7 @@ fn unlock(key: &'static str) -> Input {
     Input::open(HEAD, Request::Unlock(UnlockRequest { key: key.into() }))
 }
 
-/// Returns a server with the leases 1 and 2. The first one holds the lock.
+/// Returns a server with the leases 1 and 2, where lease 1 holds the lock.
 fn locked() -> Solo {
     let mut solo = ready(Limits::default());
     (1..=2).for_each(|id| solo.grant(id, 60));
@@ -33,7 +33,7 @@ impl Solo {
         self.service.replica.store().get(key.as_bytes()).is_some()
     }
 
-    /// Takes one step: passes on an action of the replica, gives a turn, or advances the replica.
+    /// Takes one step: executes an action of the replica, runs one time slice, or advances the replica.
     fn step(&mut self) {
         let service = &mut self.service;
         let now_ms = self.now_ms;
@@ -117,7 +117,7 @@ fn a_claim_with_an_unknown_outcome_has_no_effect_after_its_withdrawal() {
     solo.input(1, Input::open(HEAD, lock(2)));
     solo.service.work(solo.now_ms);
     solo.fail_writes(Failure::OutcomeUnknown);
-    // This call's claim is logged behind the withdrawal, so it has to claim again.
+    // This call's claim is logged after the withdrawal, which begins a new epoch. So the call has to claim again.
     solo.input(2, Input::open(HEAD, Request::Lock(LockRequest { name: "b".into(), lease: 2 })));
     assert_matches!(solo.run(1)[..], [(_, Output::End(Err(_))), (_, Output::Last(_))]);
     let late = Claim { key: "a/2".into(), lease: 2, ..Claim::default() };

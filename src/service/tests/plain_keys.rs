@@ -1,4 +1,4 @@
-//! Tests of the waits, leases and logins of `/kv/`. `rpc/client/tests/gateway` has their HTTP.
+//! Tests the long polls, TTLs and logins of `/kv/`. `rpc/client/tests/gateway` tests their HTTP side.
 
 use std::assert_matches;
 
@@ -42,7 +42,7 @@ impl Solo {
         self.waited(0)
     }
 
-    /// Returns the number of keys in the answer to the wait, if it has ended. Other calls must succeed.
+    /// Returns the number of keys in the response to the long poll, or `None` if it is still waiting. All other calls must succeed.
     fn waited(&mut self, elapsed_ms: u64) -> Option<Result<usize, Error>> {
         let mut answer = None;
         for _ in 0..elapsed_ms / 10 + 3 {
@@ -230,7 +230,7 @@ fn a_put_replaces_a_lease_that_ends_meanwhile_and_never_revokes_a_kept_one() {
         solo.service.replica.get(b"k").unwrap().item().lease
     };
 
-    // Both see the revision that they name, and one fails at apply.
+    // Both puts find the revision that their precondition names, so one of them fails only at apply.
     for slot in [0, 1] {
         solo.begin_as(slot, &ROOT, conditional(KeyVerb::Put, "k?ttl=60", Some(b"\"2\"")));
     }

@@ -1,4 +1,4 @@
-//! Tests of the quotas of prefixes, and of the store's. The simulator checks them on several members.
+//! Tests prefix quotas, and the quota of the whole store. The simulator tests them on several members.
 
 use super::auth::guard;
 use super::plain_keys::plain;
@@ -27,7 +27,7 @@ fn limited(quotas: &[(&'static str, u64)], executors: usize) -> Solo {
     solo
 }
 
-/// Returns a put that is charged this size.
+/// Returns a put that counts as exactly `bytes` against a quota.
 fn sized(key: &'static str, bytes: usize) -> pb::PutRequest {
     let value = vec![7; bytes - key.len() - KEY_CHARGE_BYTES].into();
     pb::PutRequest { key: key.into(), value, ..<_>::default() }
@@ -44,7 +44,7 @@ fn delete(key: &'static str) -> pb::DeleteRangeRequest {
 }
 
 impl Solo {
-    /// Makes a call, and returns the prefix that refuses it.
+    /// Makes a call, and returns the prefix whose quota rejects it, if any.
     fn refusing_prefix(&mut self, request: Request) -> Option<String> {
         match self.call::<()>(request) {
             Ok(()) => None,

@@ -1,4 +1,4 @@
-//! Tests of the records of ended calls. `tests/process/on_call.rs` has their way to the files and to `mokv top`.
+//! Tests the records of ended calls. `tests/process/on_call.rs` tests that they reach the log files and `mokv top`.
 
 use super::auth::{ROOT, guarded_with, login};
 use super::*;
@@ -23,7 +23,7 @@ fn delete(key: &'static str, range_end: &'static str) -> pb::DeleteRangeRequest 
 }
 
 impl Solo {
-    /// Returns the records since the last call that have this occasion, as text.
+    /// Takes the records that were logged since the last call, and returns those with this log reason as text.
     fn lines(&mut self, occasion: Occasion) -> Vec<String> {
         let line = |(_, record): (Occasion, Record)| {
             let Record { method, user, subject, verdict, .. } = record;
@@ -141,7 +141,7 @@ fn refusals_and_changes_name_their_user() {
             "alice Watch Read x: Refused(\"PERMISSION_DENIED\")",
         ]
     );
-    // The new password gives root another id.
+    // Changing root's password also changes its user id, but the record must still name root.
     let name = "root".to_owned();
     let password = "new".to_owned();
     let change = pb::AuthUserChangePasswordRequest { name, password, ..Default::default() };

@@ -1,4 +1,4 @@
-//! Pins the error texts that released clients, commands and consoles match. Never change one.
+//! Pins the error texts that released clients, commands and consoles compare against. Changing one of them would break those programs.
 
 use crate::replica::Unready;
 use crate::service::{Api, Code, Error};

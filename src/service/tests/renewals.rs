@@ -1,15 +1,15 @@
-//! Tests of deferred renewals. Each stream is in the slot of its number, and has an address of its own.
+//! Tests deferred lease renewals. Stream `n` uses call slot `n`, and has its own client address.
 
 use super::*;
 
-/// Two leases that are far from their end.
+/// Two leases that will not expire during a test.
 const LEASE: i64 = 1;
 const OTHER_LEASE: i64 = 2;
-/// It has under a second left when a test begins.
+/// A lease that has under a second left when a test begins.
 const SHORT_LEASE: i64 = 3;
 
 impl Solo {
-    /// Opens a stream of renewals, and has its first one answered.
+    /// Opens a keep-alive stream, and completes its first renewal, which is never deferred.
     fn open_renewals(&mut self, slot: usize) {
         let client = (slot as u32).to_be_bytes().into();
         let request = Request::LeaseKeepAlive(Default::default());
@@ -23,7 +23,7 @@ impl Solo {
         self.input(slot, Input::Messages(vec![request]));
     }
 
-    /// Lets time pass, and returns the slot of each answered renewal.
+    /// Advances the clock, and returns the slot of each renewal that got a response.
     fn answered(&mut self, elapsed_ms: u64) -> Vec<usize> {
         let mut slots = Vec::new();
         for (call, output) in self.run(elapsed_ms) {
@@ -45,7 +45,7 @@ impl Solo {
     }
 }
 
-/// Returns a server with so many quiet streams.
+/// Returns a server with this many keep-alive streams, whose next renewals can be deferred.
 fn with_streams(streams: usize) -> Solo {
     let mut solo = ready(Limits::default());
     solo.grant(LEASE, 60);
@@ -56,7 +56,7 @@ fn with_streams(streams: usize) -> Solo {
     solo
 }
 
-/// Returns a server at which a renewal of stream 0 has just left, and one of stream 1 waits. Stream 2 is quiet.
+/// Returns a server that has just proposed a renewal of stream 0, and has deferred one of stream 1. Stream 2 is idle.
 fn with_deferred() -> Solo {
     let mut solo = with_streams(3);
     solo.renew(0, LEASE);

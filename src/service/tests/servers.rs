@@ -1,10 +1,10 @@
-//! Tests of `GetServers` at a server that knows no leader.
+//! Tests `GetServers` on a server that has no leader.
 
 use super::*;
 
 const GO: &str = "grpc-go/1.71.0";
 
-/// Returns whether the answer names a leader, and the time that it took.
+/// Calls `GetServers`. Returns whether the response names a leader, and how long the call took.
 fn ask(solo: &mut Solo, agent: &str, timeout_ms: Option<u64>) -> (bool, u64) {
     let source = Source { agent: UserAgent::new(agent), ..Source::default() };
     let head = Head { source: Some(source.into()), timeout_ms, ..HEAD };

@@ -1,4 +1,4 @@
-//! Tests of the messages between four executors. The simulator checks their races.
+//! Tests the messages between four executors. The simulator tests their races.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ const ORIGIN: usize = 1;
 pub(super) struct Server {
     pub(super) solo: Solo,
     shards: BTreeMap<usize, Shard>,
-    /// This worker handles no message.
+    /// A worker that processes no messages, to simulate a stall.
     stalled: Option<usize>,
     /// The receiver and the kind of each message from the service, other than outputs.
     sent: Vec<(usize, String)>,
@@ -43,7 +43,7 @@ impl Server {
         self.shards.get_mut(&ORIGIN).unwrap().input(call, input);
     }
 
-    /// Opens a get of each of the first keys.
+    /// Opens a get for each of the first `keys` keys.
     pub(super) fn get(&mut self, head: &Head, keys: usize, serializable: bool) {
         for key in 0..keys {
             let range = RangeRequest { key: put(key, 0).key, serializable, ..Default::default() };
@@ -91,7 +91,7 @@ impl Server {
         self.sent.iter().filter(|it| it.1 == kind).count()
     }
 
-    /// Takes the answers to gets: the size of each value, in the order of the keys.
+    /// Takes the responses to gets, and returns the size of each value in key order.
     fn answers(&mut self) -> Vec<Result<Option<usize>, Error>> {
         let value_bytes = |response: Response| {
             let mut bytes = BytesMut::new();

@@ -40,7 +40,7 @@ impl Solo {
         self.input(slot, Input::Messages(requests.into_iter().map(create).collect()));
     }
 
-    /// Sends requests on the stream. Returns the responses, up to those that end compacted watches.
+    /// Sends requests on the watch stream. Returns the responses, including the delayed ones that end compacted watches.
     fn request(&mut self, requests: impl IntoIterator<Item = Request>) -> Vec<WatchResponse> {
         self.input(STREAM, Input::Messages(requests.into_iter().collect()));
         let mut responses = self.read(0);
@@ -111,7 +111,7 @@ fn a_compaction_overtakes_a_slow_watcher_only_beyond_the_history_that_is_kept_fo
     }
 }
 
-/// Returns a server with watch 0 from a compacted revision, and watch 1 from now on.
+/// Returns a server where watch 0 starts at a compacted revision, and watch 1 at the current revision.
 fn with_overtaken_watch() -> Solo {
     let mut solo = ready(Limits::default());
     let compact = Request::Compact(pb::CompactionRequest { revision: 4, physical: false });
@@ -154,7 +154,7 @@ fn compacted(mut solo: Solo) -> Solo {
     solo
 }
 
-/// Returns such a server, with a stream without watches.
+/// Returns a server that is compacted at revision 4, and has an open watch stream without watches.
 fn compacted_with_stream(limits: Limits) -> Solo {
     let mut solo = compacted(ready(limits));
     solo.input(STREAM, Input::open(HEAD, Request::Watch(Default::default())));
@@ -211,7 +211,7 @@ fn compacted_watches_that_are_never_cancelled_leave_room_for_new_ones() {
     }
     assert_eq!(ids(&solo.request([cancel(79)])), [79]);
 
-    // The ids have returned all their memory.
+    // Cancelling the watches releases all memory that their kept ids held.
     solo.request((0..80).map(cancel));
     assert_eq!(ids(&solo.request(vec![create(all_from(0)); 6])), [80, 81, 82, 83, 84, -1]);
 }
@@ -255,7 +255,7 @@ fn the_log_names_compacted_watches_and_no_client_hides_those_of_another() {
     let of_crowd: usize = (4..74).map(|host| lines_for(&mut solo, host, 1, 3).len()).sum();
     assert_eq!(of_crowd, 200 - 24);
 
-    // Of 251 watches, 200 had a line at once, and one has the last line.
+    // Of 251 watches, 200 were logged at once. One more gets the final line, which counts the rest.
     solo.run(60_000);
     assert_matches!(solo.logged[..], [(Occasion::CompactedWatch(50), _)]);
 }

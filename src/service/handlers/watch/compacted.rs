@@ -1,19 +1,17 @@
-//! Ends watches as compacted, and remembers their ids until the client cancels them.
+//! Ends watches as compacted, and keeps their ids until the client cancels them.
 //!
-//! In etcd, such a watch exists until its cancellation, which gets a response. Node's etcd3 waits for that response.
+//! In etcd, such a watch exists until the client cancels it, and the cancellation gets a response. The Node.js library etcd3 waits for that response.
 //!
-//! Some clients never cancel, so the ids are bounded. A stream keeps as many as it has ever had watches at once, since a
-//! restore ends all of them together. Each id keeps [`ID_BYTES`] of its watch's budget, and gives way to a new watch
-//! that would not fit otherwise. The lowest id is forgotten first, which for nearly all clients is the oldest.
+//! Some clients never cancel, so the number of kept ids is bounded. A stream keeps as many ids as it has ever had watches at once, because a restore ends all of them together. Each id retains [`ID_BYTES`] of its watch's budget, and is evicted if a new watch would not fit otherwise. The lowest id is evicted first, which for nearly all clients is the oldest.
 
 use super::{Watches, response};
 use crate::proto::etcdserverpb::WatchResponse;
 use crate::service::context::Context;
 use crate::types::Revision;
 
-/// The part of a watcher's memory that is returned with its id.
+/// The part of a watcher's memory budget that stays reserved until its watch id is released.
 pub(super) const ID_BYTES: usize = 32;
-/// The number of ids that a stream with fewer watches keeps.
+/// A stream may keep this many ids of compacted watches, even if it has never had as many watches at once.
 const MIN_KEPT_IDS: usize = 64;
 
 impl Watches {
@@ -38,7 +36,7 @@ impl Watches {
         });
     }
 
-    /// Takes `bytes` for a new watch, from the budget or else from remembered ids. Returns false if both lack them.
+    /// Reserves `bytes` for a new watch. If the budget is exhausted, evicts ids of compacted watches to free them. Returns false if that is not enough.
     pub(super) fn reserve_memory(&mut self, bytes: usize) -> bool {
         let wanted_bytes = self.memory.amount() + bytes;
         if self.memory.resize(wanted_bytes) {

@@ -1,43 +1,41 @@
-//! Lets quiet watches outlive their member.
+//! Sends progress responses before a member ends a watch stream, so that idle watches can resume on another member.
 //!
-//! A client resumes a watch after the last revision that it was told. If its keys have been quiet for long, that
-//! revision is compacted. The next member then ends the watch, unless it can prove that it has missed nothing
-//! (`resuming.rs`), and its summary of deletes may be too coarse for that. So before this member ends a stream,
-//! each such watch gets a progress response. It has the watch's own id, because Node's library fails on -1.
-//! Other watches get none, since some programs take the first event of each response unchecked.
+//! A client resumes a watch after the last revision that it has received. If the watched keys have not changed for long, that revision is compacted. The next member then ends the watch, unless it can prove that the watch has missed nothing (`resuming.rs`), and its summary of deletes may be too coarse for that proof.
+//!
+//! So before this member ends a stream, each watch with that risk gets a progress response. The response has the watch's own id, because the Node.js library fails on -1. Other watches get none, because some programs read the first event of each response without checking that there is one.
 //!
 //! ```text
 //!   the scan reaches the store ──> marks and wakes the watchers at risk ──> they read up to a fixed horizon ──> end
 //! ```
 //!
-//! A marked watcher reads as any other does. So it gets its unsent events first, and no response hides one.
+//! A marked watcher reads like any other watcher. So it gets its unsent events first, and a progress response never skips an event.
 
 use super::Watches;
 use crate::service::context::Context;
 use crate::service::error::Error;
 use crate::types::Revision;
 
-/// The state of a stream that is about to end.
+/// The state of a watch stream that sends its final progress responses before it ends.
 pub(super) struct Parting {
-    /// The error with which it ends.
+    /// The error with which the stream will end.
     cause: Error,
-    /// The revision of the store when the parting began.
+    /// The store's revision when the drain began.
     revision: Revision,
-    /// A client cannot count on resuming before this revision.
+    /// The first revision at which a watch can safely resume on another member. Earlier revisions may be compacted by then.
     first_safe: Revision,
-    /// The id of the next watch that may need a mark.
+    /// The id of the next watch to check for the risk of not resuming. `None` once all are checked.
     marking_from: Option<i64>,
 }
 
 impl Watches {
-    /// Begins to end the stream. Returns false if no watch can need a response first.
+    /// Begins to drain the stream. Returns false if no watch can need a progress response, so that the stream can end at once.
     pub(super) fn begin_parting(&mut self, cause: &Error, cx: &Context<'_>) -> bool {
         let first_safe = cx.replica.first_lasting_event(cx.now_ms);
         if self.slots.is_empty() || first_safe <= Revision(1) || !cx.replica.has_caught_up() {
             return false;
         }
 
-        // The client sends its unanswered requests to the next member.
+        // Drop a pending progress request. The client repeats its unanswered requests on the next member.
         self.progress_asked = None;
         self.parting = Some(Box::new(Parting {
             cause: cause.clone(),
@@ -48,8 +46,9 @@ impl Watches {
         true
     }
 
-    /// Marks further watchers. Returns true if earlier turns have marked all. The horizon must then stay, or a
-    /// busy watch would keep the stream open.
+    /// Marks the next watchers that need a progress response.
+    ///
+    /// Returns true if earlier time slices have already visited all watchers. The caller must then stop advancing the horizon, or a busy watch would keep the stream open.
     pub(super) fn continue_parting(&mut self, cx: &mut Context<'_>) -> bool {
         let parting = self.parting.as_deref().expect("the stream is parting");
         let Parting { revision, marking_from, .. } = *parting;
@@ -57,7 +56,7 @@ impl Watches {
             return true;
         }
 
-        // Events are scanned only while there are watchers, so a stream without any must not wait for that.
+        // Wait until the scan has reached the drain's revision. A stream without watches must not wait, because the scan runs only while there are watchers.
         if cx.watchers.scanned() < revision && !self.slots.is_empty() {
             return false;
         }
@@ -74,7 +73,7 @@ impl Watches {
         false
     }
 
-    /// Returns whether the stream is parting, and a watch that resumes at this revision needs a progress response.
+    /// Returns whether the stream is draining and `resumes_at` may soon be compacted, so that the watch needs a progress response.
     pub(super) fn is_at_risk(&self, resumes_at: Revision) -> bool {
         self.parting.as_ref().is_some_and(|parting| resumes_at < parting.first_safe)
     }

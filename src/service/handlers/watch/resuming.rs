@@ -1,8 +1,6 @@
-//! Continues a watch from a compacted revision, if the store shows that it has missed nothing (`store/resume.rs`).
-//! Otherwise the watch ends as compacted.
+//! Lets a watch continue from a compacted revision if the store can prove that it has missed no event (`store/resume.rs`). Otherwise the watch ends as compacted.
 //!
-//! The check takes turns with the other watchers of its stream. Its watcher stays ready meanwhile. So it gets no
-//! progress response, and its stream answers no progress request, is not lent, and does not end a parting.
+//! The check shares time slices with the other watchers of its stream, and its watcher stays in the ready queue meanwhile. So until the check is done, the watch gets no progress response. Its stream also responds to no progress request, is not offloaded, and does not finish draining.
 
 use super::{NEVER, RESPONSE_BYTES, Watches, response};
 use crate::service::context::Context;
@@ -11,17 +9,17 @@ use crate::service::watchers::Slot;
 use crate::store::{Allowance, Event, Events, Resumed};
 use crate::types::Revision;
 
-/// As in etcd, watches from a compacted revision end at this interval. That paces clients which retry at once.
+/// As in etcd, watches that start at a compacted revision are ended only at this interval. The delay paces clients that retry immediately.
 const OVERTAKEN_INTERVAL_MS: u64 = 100;
 
 impl Watches {
-    /// Begins to check a watcher that needs the events from `start` on. Returns false if it must end as compacted.
+    /// Begins to check whether a watcher has missed events since the compacted revision `start`. Returns false if that cannot be checked, and the watch must end as compacted.
     pub(super) fn begin_resuming(&mut self, slot: Slot, start: Revision, cx: &Context<'_>) -> bool {
         let check = cx.replica.store().resumption(start).filter(|_| !cx.progress.checks_lineage);
         check.map(|check| self.resuming.insert(slot, check)).is_some()
     }
 
-    /// Gives such a watcher its turn.
+    /// Continues the check of a watcher that starts at a compacted revision. Once it is complete, resumes the watcher or schedules its end.
     pub(super) fn continue_resuming(
         &mut self,
         slot: Slot,
@@ -36,7 +34,7 @@ impl Watches {
 
         match verdict {
             Resumed::At { next, put: None } => cx.watchers.advance(slot, next),
-            // No watcher may pass the horizon.
+            // The watch gets the put at its start revision as an event, unless that would take the watcher past the stream's horizon.
             Resumed::At { next, put: Some(version) } if version.revision() <= self.horizon => {
                 let options = &mut cx.watchers[slot].options;
                 options.sent_events(version.revision());
@@ -54,7 +52,7 @@ impl Watches {
         }
     }
 
-    /// Lets a watcher end as compacted at the next interval. Its next revision must be [`NEVER`].
+    /// Schedules a watch to end as compacted at the next interval. The watcher's next revision must be [`NEVER`], so that it gets no events until then.
     pub(super) fn overtake(&mut self, slot: Slot, cx: &mut Context<'_>) {
         if self.overtaken.is_empty() {
             self.overtaken_end_ms = (cx.now_ms + 1).next_multiple_of(OVERTAKEN_INTERVAL_MS);
@@ -64,14 +62,15 @@ impl Watches {
         self.overtaken.insert(options.id);
     }
 
-    /// Ends further watches from a compacted revision. The answer to a progress request would let their
-    /// clients resume after the lost events, so they end before it.
+    /// Ends the watches that are scheduled to end as compacted, if they are due.
+    ///
+    /// A pending progress request makes them due at once. If its response came first, their clients could resume after the lost events without noticing the gap.
     pub(super) fn cancel_overtaken(&mut self, allowance: &mut Allowance, cx: &mut Context<'_>) {
         while (cx.now_ms >= self.overtaken_end_ms || self.progress_asked.is_some())
             && !allowance.is_spent()
             && let Some(id) = self.overtaken.pop_first()
         {
-            // A store that has gone back may never have been compacted, and clients take 0 for no compaction.
+            // Report at least revision 1, because clients take 0 to mean no compaction. A store that was rolled back may never have been compacted.
             let first = cx.replica.store().first_event().max(Revision(1));
             self.end_as_compacted(id, first, cx);
             allowance.spend(4, RESPONSE_BYTES);

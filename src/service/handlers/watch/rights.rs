@@ -7,7 +7,7 @@ use crate::service::watchers::{Slot, Watcher};
 use crate::store::{Filter, Use};
 
 impl Watches {
-    /// Ends further watches whose permission is gone.
+    /// After a change of users or roles, checks the next watches, and cancels those that have lost their permission.
     pub(super) fn cancel_forbidden(&mut self, cx: &mut Context<'_>) {
         let version = cx.replica.store().auth().version();
         if std::mem::replace(&mut self.auth_version, version) != version {
@@ -29,7 +29,7 @@ impl Watches {
     }
 }
 
-/// Returns the reason why the caller may not watch a range, as etcd words it.
+/// Checks that the caller may read the watched range. On failure, records the rejection and returns the cancel reason in etcd's wording.
 pub(super) fn check_rights(filter: &Filter, cx: &Context<'_>) -> Result<(), String> {
     let checked = cx.rights().and_then(|it| it.check(Use::Read, &filter.key, &filter.range_end));
     checked.map_err(|error| {
