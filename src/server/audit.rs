@@ -1,13 +1,10 @@
-//! Appends the lines of `--audit-log` to its file, on a thread of its own.
+//! Appends the lines of the audit log (`--audit-log`) to its file, on a dedicated thread.
 //!
-//! The thread looks at the path before each write, so it follows a rotation without a signal. Lines that
-//! are dropped leave a line with their number.
+//! Before each write, the thread checks whether the path still names the open file, so log rotation needs no signal. If lines have to be dropped, the thread writes a line with their count in their place.
 //!
-//! A file ends with a whole line. Space is reserved before each write, and the start of a line that a failed
-//! write or a crash has left is cut off. Where that is impossible, as in a pipe, the line is completed later.
+//! The file always ends with a complete line. Space is reserved before each write, and a partial line left by a failed write or a crash is truncated. If truncation is impossible, as with a pipe, the rest of the line is written later.
 //!
-//! The file is never synced. A line that a crash has torn counts as dropped. The count of dropped
-//! lines is too low if the server stops while the disk is full.
+//! The file is never synced. A line that a crash has left incomplete counts as dropped. The count of dropped lines is too low if the server stops while the disk is full.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Seek, SeekFrom, Write};
@@ -27,38 +24,38 @@ use super::disk::remedy;
 use super::spool::{self, Spool};
 use crate::runtime::private;
 
-/// The time for which lines gather, so that a write takes many.
+/// How long the thread lets lines accumulate, so that one write covers many lines.
 const BATCH_PAUSE: Duration = Duration::from_millis(50);
-/// The interval at which an idle thread closes a rotated file, and tries to report dropped lines.
+/// The interval at which the thread wakes up without new lines, to close a rotated file and to retry writing the count of dropped lines.
 const IDLE_PAUSE: Duration = Duration::from_secs(5);
-/// The space that is kept for a count of dropped lines, so that a file on a full disk still shows the gap.
+/// The disk space reserved for the line that counts dropped lines, so that the file shows the gap even on a full disk.
 const COUNT_BYTES: usize = 80;
-/// The longest torn line that is cut off. Release 0.4.0 writes lines of several MB.
+/// The maximum length of an incomplete last line that is truncated when the file is opened. It is large because release 0.4.0 wrote lines of several MB.
 const MAX_TORN_BYTES: u64 = 16 << 20;
-/// The start of every line.
+/// The prefix of every audit line. It distinguishes an incomplete audit line from another program's text.
 const LINE_START: &[u8] = b"{\"time\":\"";
 
-/// Holds about 60,000 puts.
+/// The audit lines that wait to be written. The queue has capacity for the lines of about 60,000 puts.
 pub(super) static LINES: Spool = Spool::new(16 << 20);
 
-/// The file at a path.
+/// The audit log file, which is reopened if it is rotated.
 struct AuditFile {
     path: PathBuf,
     file: Option<File>,
-    /// The rest of a line whose start was written, and could not be cut off.
+    /// The unwritten rest of a partly written line that could not be truncated. It is written before the next line.
     torn: Vec<u8>,
-    /// The dropped lines that the file has a count of.
+    /// The number of dropped lines that are already reported in the file.
     reported: u64,
 }
 
-/// Starts the thread.
+/// Opens the audit log at `path`, and starts the thread that writes it.
 ///
 /// # Errors
-/// When the path is wrong. A full disk, or a pipe without a reader, stops no server.
+/// When the path is unusable. A full disk or a pipe without a reader is not an error, and the server starts anyway.
 pub(super) fn start(path: &Path) -> Result<(), String> {
     let fault = |error| describe(path, &error);
     let file = open_at_start(path, Some(&LINES))?;
-    // Many rules of logrotate send it, and it would end the server.
+    // Many logrotate configurations send SIGHUP, which would terminate the server if it had no handler.
     signal_hook::flag::register(SIGHUP, Arc::default()).map_err(fault)?;
     let file = AuditFile { path: path.to_owned(), file, torn: Vec::new(), reported: 0 };
     spool::spawn("mokv-audit", move || file.write_lines()).map_err(fault)
@@ -69,7 +66,7 @@ pub(super) fn check(path: &Path) -> Result<(), String> {
     open_at_start(path, None).map(drop)
 }
 
-/// Opens the file. Returns `None` after a fault that may pass.
+/// Opens the file when the server starts. Returns `None` after an error that may be temporary, such as a full disk.
 fn open_at_start(path: &Path, spool: Option<&Spool>) -> Result<Option<File>, String> {
     use ErrorKind::{IsADirectory, NotADirectory, NotFound, PermissionDenied, ReadOnlyFilesystem};
     match open(path, spool).map_err(|error| (error.kind(), error)) {
@@ -86,20 +83,23 @@ fn describe(path: &Path, error: &io::Error) -> String {
     format!("audit-log: {}: {error}; {fix}", path.display())
 }
 
-/// Returns the present time as the lines have it.
+/// Returns the current time in the format of audit lines: RFC 3339, with milliseconds.
 pub(super) fn now() -> String {
     format!("{:.3}", Timestamp::now())
 }
 
 impl AuditFile {
+    /// Writes the queued lines in batches until the process ends. Warns only once for each series of failures.
     fn write_lines(mut self) {
         let mut is_failing = false;
         loop {
             LINES.wait(IDLE_PAUSE);
             thread::sleep(BATCH_PAUSE);
+
             let text = LINES.take().concat();
             let result = self.write(&text, &LINES);
             LINES.release(text.len());
+
             if let Err(error) = &result
                 && !is_failing
             {
@@ -109,16 +109,16 @@ impl AuditFile {
         }
     }
 
-    /// Appends whole lines, after the count of those that `spool` has dropped. Adds its own losses to that.
+    /// Appends the complete lines in `text`, preceded by a count of the lines that `spool` has dropped, if any. Lines that cannot be written are added to the spool's count of dropped lines.
     fn write(&mut self, mut text: &[u8], spool: &Spool) -> io::Result<()> {
         let ready = self.prepare(spool).and_then(|()| self.reserve(text.len()));
         let result = ready.and_then(|()| self.append(&mut text));
         spool.count_dropped(text.iter().filter(|byte| **byte == b'\n').count() as u64);
-        // The process may end before the next write.
+        // After a failure, try to write the count of dropped lines now, because the process may end before the next write.
         result.inspect_err(|_| drop(self.prepare(spool)))
     }
 
-    /// Fails if the disk is known to lack room for `len_bytes` and a count of dropped lines.
+    /// Preallocates `len_bytes`, plus space for a line that counts dropped lines. Fails only if the disk is full.
     fn reserve(&self, len_bytes: usize) -> io::Result<()> {
         let Some(file) = self.file.as_ref().filter(|_| len_bytes > 0) else { return Ok(()) };
         let end = file.metadata()?.len();
@@ -129,7 +129,7 @@ impl AuditFile {
         }
     }
 
-    /// Opens the file that is at the path now, and brings it up to date with earlier failures.
+    /// Reopens the file if it was rotated. Then writes what earlier failures have left pending: the rest of a partly written line, and the count of dropped lines.
     fn prepare(&mut self, spool: &Spool) -> io::Result<()> {
         let identity = |it: &fs::Metadata| (it.dev(), it.ino());
         let open_one = self.file.as_ref().and_then(|file| file.metadata().ok());
@@ -142,11 +142,13 @@ impl AuditFile {
         if !is_same {
             match open(&self.path, Some(spool)) {
                 Ok(file) => (self.file, is_new) = (Some(file), true),
-                // The renamed file is better than none.
+                // The new file cannot be opened, so keep writing to the rotated one rather than lose lines.
                 Err(_) if is_linked => {}
                 Err(error) => return Err(error),
             }
         }
+
+        // Complete a partly written line. A new or emptied file lacks the start of that line, so there it counts as dropped.
         let torn = std::mem::take(&mut self.torn);
         if is_new {
             spool.count_dropped(u64::from(!torn.is_empty()));
@@ -154,6 +156,7 @@ impl AuditFile {
             let mut rest = &torn[..];
             self.append(&mut rest).inspect_err(|_| self.torn.extend_from_slice(rest))?;
         }
+
         let dropped = spool.dropped_lines();
         if dropped == self.reported {
             return Ok(());
@@ -167,11 +170,13 @@ impl AuditFile {
         result
     }
 
-    /// Appends lines, and leaves in `text` those of which the file has nothing.
+    /// Appends the lines in `text`. On return, `text` has only the lines of which nothing is in the file.
     fn append(&mut self, text: &mut &[u8]) -> io::Result<()> {
         let whole = *text;
         let file = self.file.as_ref().ok_or(ErrorKind::NotFound)?;
         let result = spool::write_all(file, text);
+
+        // A failed write may end within a line. Truncate that line, or else keep its rest for later.
         let written = &whole[..whole.len() - text.len()];
         let torn_bytes = last_line(written).len();
         if torn_bytes == 0 || cut_off(file, torn_bytes).is_ok() {
@@ -190,7 +195,7 @@ fn last_line(text: &[u8]) -> &[u8] {
     text.rsplit(|byte| *byte == b'\n').next().unwrap_or_default()
 }
 
-/// Removes the bytes before the file's offset, unless another writer has appended to them.
+/// Truncates the last `len_bytes` before the file's current offset. Fails if another writer has appended data after them.
 fn cut_off(mut file: &File, len_bytes: usize) -> io::Result<()> {
     let end = file.stream_position()?;
     let is_last = end == file.metadata()?.len();
@@ -199,9 +204,9 @@ fn cut_off(mut file: &File, len_bytes: usize) -> io::Result<()> {
     file.seek(SeekFrom::Start(start)).map(drop)
 }
 
-/// Drops a line that an earlier process has torn. Other text stays, and gets its line break.
+/// Repairs a file that does not end with a line break. An incomplete audit line, left by an earlier process, is truncated and counted as dropped. Any other text is kept, and a line break is appended to it.
 fn mend(mut file: &File, path: &Path, spool: &Spool) -> io::Result<()> {
-    // Pipes fail here, and devices are empty.
+    // The seek fails for a pipe and returns 0 for a device, so neither is repaired.
     let end = file.seek(SeekFrom::End(0))?;
     let read_last = |len_bytes: u64| {
         let mut bytes = vec![0; len_bytes as usize];
@@ -212,24 +217,24 @@ fn mend(mut file: &File, path: &Path, spool: &Spool) -> io::Result<()> {
     }
     let tail = read_last(end.min(MAX_TORN_BYTES))?;
     let line = last_line(&tail);
-    // A power loss may leave zeros.
+    // After a power loss the line may contain zeros, so a zero matches any byte of the prefix.
     let is_own = line.iter().zip(LINE_START).all(|(byte, own)| byte == own || *byte == 0);
     spool.count_dropped(is_own.into());
     if is_own && cut_off(file, line.len()).is_ok() { Ok(()) } else { file.write_all(b"\n") }
 }
 
-/// Opens the file for appends. The writer, which has the `spool`, also mends a torn last line.
+/// Opens the file for appending. If `spool` is passed, the caller is the writer, and an incomplete last line is repaired too.
 fn open(path: &Path, spool: Option<&Spool>) -> io::Result<File> {
-    // A second descriptor of a redirected stream would have an offset of its own, and a socket has none.
+    // Duplicate the descriptor of stdout or stderr instead of opening its path. A reopened file would have a separate offset, and a socket cannot be reopened.
     match path.to_str() {
         Some("/dev/stdout") => return Ok(io::stdout().as_fd().try_clone_to_owned()?.into()),
         Some("/dev/stderr") => return Ok(io::stderr().as_fd().try_clone_to_owned()?.into()),
         _ => {}
     }
-    // Without that flag, a pipe would not open until it has a reader.
+    // Without `O_NONBLOCK`, opening a pipe would block until it has a reader.
     let flags = OFlags::NONBLOCK.bits().cast_signed();
     let file = private::file().append(true).create(true).custom_flags(flags).open(path)?;
-    // The server may lack the right to read the file.
+    // Ignore a failed repair: the server may have no permission to read the file.
     let _ = spool.map(|spool| mend(&file, path, spool));
     Ok(file)
 }
@@ -283,7 +288,7 @@ mod tests {
         assert!(fs::read_to_string(&path).unwrap().ends_with("\"dropped\":1}\n"));
     }
 
-    /// Returns the lines of a file, with `-N` for a count of dropped ones.
+    /// Returns the lines of a file. A line that reports N dropped lines is returned as `-N`.
     fn lines(path: &Path) -> String {
         let brief = |line: &str| match line.parse::<serde_json::Value>() {
             Ok(count) if count.is_object() => format!("-{}\n", count["dropped"]),
@@ -319,7 +324,7 @@ mod tests {
         let mut file = at(&path);
         while file.write(line.as_bytes(), &spool).is_ok() {}
         assert_eq!(lines(&path), line.repeat(63) + "-1\n");
-        // Some filesystems reserve nothing.
+        // Some filesystems do not support preallocation, so `append` itself must handle a full disk.
         let text = format!("1\n{line}2\n");
         let mut rest = text.as_bytes();
         assert_eq!(file.append(&mut rest).unwrap_err().kind(), ErrorKind::StorageFull);

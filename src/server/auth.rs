@@ -1,4 +1,4 @@
-//! Does for access control what the service cannot: runs bcrypt, reads the wall clock, and logs.
+//! Provides the parts of access control that the sans-I/O service cannot do itself: running bcrypt on a thread pool, reading the wall clock, and logging.
 
 use std::cell::Cell;
 use std::sync::{Arc, Mutex, mpsc};
@@ -11,36 +11,37 @@ use tokio::sync::oneshot;
 use super::host::filter;
 use crate::service::{Job, JobResult, Service};
 
-/// The increase of the nice value of the threads. Beside a busy executor they get a quarter of a core.
+/// The nice increment of the bcrypt threads. A thread that shares a core with a busy executor gets a quarter of it.
 const NICENESS: i32 = 5;
 
-/// The threads that run bcrypt. The service has at most one job for each.
+/// The thread pool that runs bcrypt. The service submits at most one job per thread at a time.
 #[derive(Clone)]
 pub(super) struct Hashers(mpsc::Sender<(Job, oneshot::Sender<JobResult>)>);
 
 impl Hashers {
-    /// Returns the number of threads: one for four cores, and at most four.
+    /// Returns the size of the pool: one thread per four cores, at least one and at most four.
     pub(super) fn count() -> usize {
         thread::available_parallelism().map_or(1, |cores| cores.get() / 4).clamp(1, 4)
     }
 
-    /// Starts the threads. An executor must not do that: they would be pinned to its core.
+    /// Starts the threads. Must not be called on an executor, because the threads would inherit its CPU affinity.
     pub(super) fn start(count: usize) -> io::Result<Hashers> {
         let (sender, jobs) = mpsc::channel::<(Job, oneshot::Sender<JobResult>)>();
         let jobs = Arc::new(Mutex::new(jobs));
-        // The usual hardening of a unit forbids `nice`. Trying it would leave a SIGSYS in the kernel's log at each start.
+        // Hardened systemd units usually forbid `nice`. Probing for it would leave a SIGSYS in the kernel log at each start, so it is skipped under any seccomp filter of systemd.
         let may_renice = !filter::may_kill();
         for jobs in std::iter::repeat_n(jobs, count) {
             thread::Builder::new().name("mokv-bcrypt".to_owned()).spawn(move || {
-                // On Linux this applies to one thread. Without it, hashing merely competes more.
+                // On Linux, `nice` affects only the calling thread. If it fails, hashing just competes more with the executors.
                 if may_renice {
                     let _ = rustix::process::nice(NICENESS);
                 }
+
                 let next = || jobs.lock().ok()?.recv().ok();
                 while let Some((job, result)) = next() {
                     let mut random = [0; 48];
                     SystemRandom::new().fill(&mut random).expect("the system has randomness");
-                    // The server may be stopping.
+                    // The receiver is gone if the server is stopping.
                     let _ = result.send(job.run(random));
                 }
             })?;
@@ -56,9 +57,9 @@ impl Hashers {
     }
 }
 
-/// Keeps the service's wall clock right, and logs when access control is turned on or off.
+/// Keeps the service's wall clock up to date, and logs when access control is turned on or off.
 pub(super) struct Monitor {
-    /// The flag that would close the peer port, if it accepts a server without a certificate.
+    /// The flag that makes the peer port require certificates, for the warning in the log. `None` if the port already requires them.
     to_close_peers: Option<&'static str>,
     was_enabled: Cell<bool>,
 }
@@ -68,14 +69,16 @@ impl Monitor {
         Monitor { to_close_peers, was_enabled: Cell::new(false) }
     }
 
-    /// Must be called before the first call, and then regularly.
+    /// Updates the service's wall clock, and logs a change of access control. Must be called before the first client call is served, and then periodically.
     pub(super) fn observe(&self, service: &mut Service, now_ms: u64) {
         let unix_time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         service.set_wall_clock(unix_time.as_millis() as u64, now_ms);
+
         let enabled = service.replica().store().auth().is_enabled();
         if !service.replica().has_caught_up() || self.was_enabled.replace(enabled) == enabled {
             return;
         }
+
         tracing::info!(enabled, "access control");
         if enabled && let Some(flag) = self.to_close_peers {
             tracing::warn!(

@@ -7,11 +7,9 @@
 //!   etcd ────────────────────────────────────┘     └── convert ──> file in the other format
 //! ```
 //!
-//! A salvage reads a corrupt directory. It needs neither the identity nor the vote, and falls back to the older
-//! snapshot if the newer one is corrupt.
+//! A salvage makes a backup from a corrupt data directory. It needs neither the identity file nor the stored vote, and falls back to the older snapshot if the newer one is corrupt.
 //!
-//! [`crate::backup`] has the formats and the rules, and this module the files. A restored backup is the
-//! first snapshot of a new cluster (`replica/startup/stage.rs`).
+//! [`crate::backup`] defines the formats and the rules, and this module does the file I/O. A restored backup becomes the first snapshot of a new cluster (`replica/startup/stage.rs`).
 
 mod restore;
 mod stopped;
@@ -28,7 +26,7 @@ use super::data_dir::source::{self, NOT_A_FILE};
 use super::error::ServeError;
 use crate::backup::{Backup, Progress};
 
-/// Returns whether `path` is a database of etcd in a data directory that has the data of a member too.
+/// Returns whether `path` is an etcd database in a data directory that also has mökv's data. Such a database lacks all writes since the migration.
 #[must_use]
 pub fn is_outdated(path: &Path) -> bool {
     let path = path.canonicalize().unwrap_or_default();
@@ -36,10 +34,10 @@ pub fn is_outdated(path: &Path) -> bool {
         && path.ancestors().nth(3).is_some_and(has_data)
 }
 
-/// Reads a whole backup, or a snapshot of etcd. With `skips_hash`, the latter needs no valid SHA-256.
+/// Reads and verifies a whole backup or etcd snapshot. With `skips_hash`, an etcd snapshot is accepted without a valid SHA-256.
 ///
 /// # Errors
-/// When the file is damaged, incomplete, or neither of these kinds.
+/// When the file is corrupt or incomplete, or is neither a backup nor an etcd snapshot.
 pub fn verify(
     path: &Path,
     skips_hash: bool,

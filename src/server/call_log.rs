@@ -1,4 +1,4 @@
-//! Writes the records of ended calls to the log and to the audit log.
+//! Writes the records of finished client calls to the server log (slow calls, failed logins, administrative changes) and to the audit log.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -12,16 +12,16 @@ use super::settings::{CHANGES_TARGET, Settings};
 use crate::escape::{escape, write_json};
 use crate::service::{Occasion, Record, Source, Span, Times, Verdict};
 
-/// The most bytes of a key in the log.
+/// The maximum length of a key in the server log. Longer keys are truncated.
 const MAX_KEY_BYTES: usize = 256;
-/// The longest name of a certificate in a line.
+/// The maximum length of a client certificate's name in a log line. Longer names are truncated.
 const MAX_NAME_BYTES: usize = 512;
-/// The most JSON for the keys of an audit line. Its other fields take less than 24 KiB.
+/// The maximum size of the JSON for the keys in one audit line. The other fields of the line take less than 24 KiB.
 const MAX_KEYS_JSON_BYTES: usize = 232 << 10;
-/// The same for a call without effect, which needs no right.
+/// The maximum size of the JSON for the keys in the audit line of a failed call. It is small because a client needs no permission to make such calls.
 const MAX_FAILED_KEYS_JSON_BYTES: usize = 8 << 10;
 
-/// The settings of these lines.
+/// Formats call records as log lines.
 #[derive(Clone)]
 pub(super) struct CallLog {
     member: String,
@@ -71,10 +71,12 @@ impl CallLog {
         CallLog { member: settings.member.node_name.clone(), has_keys: settings.log_keys }
     }
 
+    /// Writes `record` to the audit log or to the server log, depending on `occasion`.
     pub(super) fn write(&self, occasion: Occasion, record: &Record) {
         if matches!(occasion, Occasion::Audit | Occasion::Expiry) {
             return audit::LINES.push(self.audit_line(occasion, record));
         }
+
         let Record { source, subject, verdict, request_bytes, response_bytes, times, .. } = record;
         let text = |text: &str| escape(text.as_bytes()).into_owned();
         let client = source.as_deref().map(Source::address);
@@ -86,12 +88,14 @@ impl CallLog {
             .filter(|it| !it.is_empty());
         let facts = subject.facts.iter().map(|(name, value)| format!("{name} {}", text(value)));
         let about = Some(Vec::from_iter(facts).join(", ")).filter(|it| !it.is_empty());
-        // The range of a lost watch tells the operator which program must list again.
+
+        // A compacted watch logs its key range by default, so that the operator can identify the program that must list its keys again.
         let has_keys = self.has_keys.unwrap_or(matches!(occasion, Occasion::CompactedWatch(_)));
         let span = subject.spans.first().filter(|_| has_keys);
         let cut = |key: &[u8]| escape(&key[..key.len().min(MAX_KEY_BYTES)]).into_owned();
         let key = span.map(|it| cut(&it.key));
         let range_end = span.map(|it| cut(&it.range_end)).filter(|it| !it.is_empty());
+
         let method = record.method.as_ref();
         let outcome = <&str>::from(verdict);
         let reason = verdict.reason();
@@ -105,6 +109,7 @@ impl CallLog {
         }
         let Times { request_ms, budget_ms, quorum_ms, store_ms, password_ms, client_ms, .. } =
             times;
+
         match occasion {
             Occasion::Slow(suppressed) => log!(
                 warn in module_path!(),
@@ -133,15 +138,18 @@ impl CallLog {
         }
     }
 
+    /// Returns the JSON line for the audit log. Keys beyond the size limit are omitted, and counted in `omitted_keys`.
     fn audit_line(&self, occasion: Occasion, record: &Record) -> Vec<u8> {
         let Record { source, subject, verdict, .. } = record;
         let max_bytes = match verdict {
             Verdict::Ok | Verdict::Unknown(_) => MAX_KEYS_JSON_BYTES,
             _ => MAX_FAILED_KEYS_JSON_BYTES,
         };
+
         let mut json = Vec::new();
         let fits = |keys: &Keys<'_>| write_json(&mut json, keys).is_ok() && json.len() <= max_bytes;
         let keys = Vec::from_iter(subject.spans.iter().map(Keys::of).take_while(fits));
+
         let line = Line {
             time: audit::now(),
             member: &self.member,
@@ -162,6 +170,7 @@ impl CallLog {
             revision: subject.revision.map_or(0, |revision| revision.0),
             deleted: subject.deleted,
         };
+
         let mut text = Vec::new();
         write_json(&mut text, &line).expect("memory does not fail");
         text

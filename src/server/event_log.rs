@@ -1,4 +1,4 @@
-//! Logs the replica's events for operators.
+//! Turns each event of the replica into a log line for operators.
 
 use tracing::{debug, error, info, warn};
 
@@ -165,7 +165,7 @@ fn record_room(room: LogRoom) {
 
 fn record_rejection(rejection: &Rejection) {
     match rejection {
-        // This repeats for every part after a rejected one.
+        // Logged at debug level, because after one rejected part every later part is rejected too.
         Rejection::Part(_) => debug!(%rejection, "dropped a part of a snapshot"),
         _ => warn!(%rejection, "dropped a snapshot from the leader; it starts over"),
     }

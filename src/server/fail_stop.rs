@@ -1,7 +1,6 @@
-//! Ends the process at once when it must not acknowledge, vote or send a heartbeat any more.
+//! Ends the process at once in the situations where it must not acknowledge, vote or send a heartbeat any more.
 //!
-//! After a failed write or sync it is unknown what is durable. Nothing is retried; the next start
-//! recovers what the disk holds. If two processes use one identity, that identity could vote twice.
+//! After a failed write or sync, it is unknown what is durable. Nothing is retried, and the next start recovers what is on the disk. A second process with the same identity is fatal too, because that identity could vote twice in one term.
 
 use std::fmt::Display;
 
@@ -12,10 +11,10 @@ use crate::types::Format;
 pub const EXIT_DISK_FAILED: i32 = 74;
 /// The exit code when the data directory is a copy (EX_CONFIG).
 pub const EXIT_DUPLICATE: i32 = 78;
-/// The exit code when the next start would be refused, too.
+/// The exit code when a restart would not help, because the server would be rejected again.
 const EXIT_REFUSED: i32 = 1;
 
-/// Ends the process because the disk failed. Deleted files are noticed only after a while.
+/// Ends the process because the disk failed or a file is gone. A deleted file is noticed with a delay, so acknowledged writes may be lost.
 pub(super) fn disk_failed(error: &dyn Display) -> ! {
     tracing::error!(
         %error,
@@ -35,7 +34,7 @@ pub(super) fn differs(error: &str) -> ! {
     logging::exit(EXIT_DISK_FAILED);
 }
 
-/// Ends the process because the disk cannot hold a copy of the data beside the damaged files.
+/// Ends the process because the disk cannot hold a copy of the data beside the corrupt files.
 pub(super) fn no_room_to_heal() -> ! {
     tracing::error!(
         "disk full: cannot heal; stopping. Enlarge the volume or, if the other members serve \
@@ -44,7 +43,7 @@ pub(super) fn no_room_to_heal() -> ! {
     logging::exit(EXIT_DISK_FAILED);
 }
 
-/// Ends the process because its cluster has a format of a later release.
+/// Ends the process because its cluster uses a store format that only a later release supports.
 pub(super) fn unknown_format(format: Format) -> ! {
     tracing::error!(
         known_format = Format::LATEST.0,
@@ -55,14 +54,14 @@ pub(super) fn unknown_format(format: Format) -> ! {
     logging::exit(EXIT_REFUSED);
 }
 
-/// Ends the process because a forced cluster has replaced its own.
+/// Ends the process because it is fenced: a forced recovery has replaced its cluster.
 pub(super) fn superseded(text: &str) -> ! {
     tracing::error!("{text}");
     logging::spare_data();
     logging::exit(EXIT_REFUSED);
 }
 
-/// Ends the process because another one, at `at`, runs with the same identity.
+/// Ends the process because another server, at the address `at`, runs with the same identity.
 pub(super) fn duplicate(at: &str) -> ! {
     tracing::error!(
         %at,

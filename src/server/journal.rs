@@ -1,11 +1,8 @@
-//! Tells systemd's journal the level of the lines on stderr.
+//! Marks each line on stderr with its log level for systemd's journal.
 //!
-//! The journal gives each line of a service the level info, unless it begins with a prefix such as `<4>`
-//! (sd-daemon(3)). It removes that prefix, so the unit must leave `SyslogLevelPrefix=` on. Any other destination would
-//! keep the prefix, so only the journal gets one.
+//! The journal logs each line of a service at the level info, unless the line begins with a prefix such as `<4>` (sd-daemon(3)). The journal removes that prefix, so the unit must leave `SyslogLevelPrefix=` on. Any other destination would show the prefix, so it is added only if stderr is connected to the journal.
 //!
-//! systemd names the device and the inode of its stream in `JOURNAL_STREAM`. The variable alone proves nothing:
-//! a program inherits it even if a script or `--log-outputs` has redirected stderr.
+//! systemd passes the device and the inode of the journal's stream in `JOURNAL_STREAM`. They must be compared with those of stderr, because a program inherits the variable even if a script or `--log-outputs` has redirected stderr.
 
 use std::sync::LazyLock;
 use std::{env, io};
@@ -19,14 +16,14 @@ static STREAM: LazyLock<Option<(u64, u64)>> = LazyLock::new(|| {
     device.parse().ok().zip(inode.parse().ok())
 });
 
-/// Returns whether stderr leads to the journal now.
+/// Returns whether stderr is currently connected to the journal.
 #[must_use]
 pub fn has_stderr() -> bool {
     STREAM
         .is_some_and(|stream| fstat(io::stderr()).is_ok_and(|it| (it.st_dev, it.st_ino) == stream))
 }
 
-/// Returns `lines` as they are to be written to stderr. Each is an entry of its own in the journal, and gets the prefix.
+/// Prefixes each of `lines` with the journal's marker for `level`, because the journal treats each line as a separate entry. Returns `lines` unchanged if stderr is not connected to the journal.
 #[must_use]
 pub fn with_level(level: Level, lines: Vec<u8>) -> Vec<u8> {
     if !has_stderr() {

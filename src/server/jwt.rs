@@ -1,4 +1,4 @@
-//! Reads the keys of `auth-token`, in the forms that etcd accepts.
+//! Loads the JWT signing and verification keys of `auth-token`, in all formats that etcd accepts.
 
 use std::path::{Path, PathBuf};
 
@@ -19,18 +19,18 @@ use crate::service::Jwt;
 pub struct JwtConfig {
     /// The name of the algorithm, such as `RS256`.
     pub method: String,
-    /// The key that signs, or the secret of an HMAC.
+    /// The file with the signing key, or with the secret for an HMAC algorithm.
     pub private_key: Option<PathBuf>,
-    /// The key that verifies, or a certificate with it. The private key implies it.
+    /// The file with the verification key, or with a certificate that contains it. If it is missing, the key is derived from the private key.
     pub public_key: Option<PathBuf>,
-    /// The time after which a token ends, in seconds.
+    /// The lifetime of a token, in seconds.
     pub ttl_s: u64,
-    /// The names of further options, which have no effect.
+    /// The names of unknown options, which are ignored.
     pub unknown: Vec<String>,
 }
 
 impl JwtConfig {
-    /// Reads the keys.
+    /// Loads the keys from their files, and checks that they fit the algorithm.
     pub(super) fn load(&self) -> Result<Jwt, String> {
         use Algorithm::{ES256, ES384, EdDSA, HS256, HS384, HS512};
         let algorithm: Algorithm = self.method.parse().map_err(|_| {
@@ -40,6 +40,7 @@ impl JwtConfig {
                 self.method
             )
         })?;
+
         if let HS256 | HS384 | HS512 = algorithm {
             let path =
                 self.private_key.as_ref().ok_or("give priv-key, the file with the secret")?;
@@ -51,11 +52,13 @@ impl JwtConfig {
             };
             return Jwt::new(algorithm, Some(signing), verifying, self.ttl_s);
         }
+
         let private = read(self.private_key.as_deref(), |text| key_pair(algorithm, text))?;
         let (signing, implied) = private.unzip();
         let public = read(self.public_key.as_deref(), public_key)?
             .or(implied)
             .ok_or("give priv-key or pub-key")?;
+
         let verifying = match algorithm {
             ES256 | ES384 => DecodingKey::from_ec_der(&public),
             EdDSA => DecodingKey::from_ed_der(&public),
@@ -79,7 +82,7 @@ fn about(path: &Path, problem: impl std::fmt::Display) -> String {
     format!("{}: {problem}", path.display())
 }
 
-/// Returns the private key in a PEM file, and the bits of its public key.
+/// Parses the private key in a PEM file. Returns it with the raw bits of the matching public key.
 fn key_pair(algorithm: Algorithm, text: &[u8]) -> Result<(EncodingKey, Vec<u8>), String> {
     let key = pem::private_key(text)?;
     let signer =
@@ -99,7 +102,7 @@ fn key_pair(algorithm: Algorithm, text: &[u8]) -> Result<(EncodingKey, Vec<u8>),
     Ok((signing, public))
 }
 
-/// Returns a key on `curve` in PKCS #8, the only form that signs. `openssl ecparam` writes another.
+/// Converts an ECDSA key on `curve` to PKCS #8, the only format that `jsonwebtoken` signs with. `openssl ecparam` writes SEC 1 instead.
 fn ecdsa_key(
     curve: &'static EcdsaSigningAlgorithm,
     key: &PrivateKeyDer<'_>,
@@ -108,7 +111,7 @@ fn ecdsa_key(
     Some(EncodingKey::from_ec_der(key.to_pkcs8v1().ok()?.as_ref()))
 }
 
-/// Returns the bits of the first public key in a PEM file, which may be that of a certificate.
+/// Returns the raw bits of the first public key in a PEM file. The key may also be inside a certificate.
 fn public_key(text: &[u8]) -> Result<Vec<u8>, String> {
     let bits =
         Pem::iter_from_buffer(text).map_while(Result::ok).find_map(|block| match &*block.label {
@@ -153,7 +156,7 @@ mod tests {
                 let text = format!("-----BEGIN {label}-----\n{body}\n-----END {label}-----\n");
                 std::fs::write(file.path(), text).unwrap();
 
-                // Loading signs a token, and verifies it.
+                // Loading signs and verifies a token, so success proves that the key works.
                 assert_matches!(load(method), Ok(_), "{label}");
                 assert_matches!(load(other), Err(it) if it.contains("no ECDSA key on P-"));
             }

@@ -1,4 +1,4 @@
-//! Writes the log to stderr on a thread of its own.
+//! Writes the server log to stderr on a dedicated thread, so that a slow or stuck stderr never blocks an executor.
 
 use std::fmt::Display;
 use std::io::{self, IsTerminal, Write};
@@ -14,22 +14,25 @@ use super::settings::{LogFormat, Settings};
 use super::spool::{self, Spool};
 use super::{audit, journal};
 
-/// The target of the event with which a server stops after an error.
+/// The tracing target of the last event of a failing server. That event is written with etcd's level `fatal`.
 const FATAL: &str = "mokv::fatal";
 
 pub(super) static LINES: Spool = Spool::new(1 << 20);
+/// True if an exit with an error logs a line with etcd's level `fatal`.
 static LOGS_FATAL: AtomicBool = AtomicBool::new(false);
 
-/// Starts logging to stderr. Stdout is for the results of commands.
+/// Starts logging to stderr. Stdout is reserved for the output of commands.
 ///
 /// # Errors
 /// When the thread cannot be started, or logging was started before.
 pub fn start(settings: &Settings) -> Result<(), ServeError> {
     spool::spawn("mokv-log", write_lines)?;
+
     let has_etcd_fields = settings.etcd_monitoring && settings.log_format == LogFormat::Json;
-    // Bitnami's start script deletes the directory after such a line, and etcd's files may await an import.
+    // Bitnami's start script deletes the data directory after a `fatal` line. Never log one if the directory has etcd's files, which may still have to be imported.
     let has_etcd_files = settings.data_dir.join("member/snap/db").exists();
     LOGS_FATAL.store(has_etcd_fields && !has_etcd_files, Ordering::Relaxed);
+
     let builder = tracing_subscriber::fmt()
         .with_env_filter(EnvFilter::new(settings.log_directives()))
         .with_writer(Writer { has_etcd_fields, level: Level::INFO })
@@ -47,12 +50,12 @@ pub fn flush() {
     LINES.flush();
 }
 
-/// Omits the line `fatal` from the exit, because only the operator may decide about this data.
+/// Suppresses the `fatal` line at exit. A start script may delete the data directory after that line, and only the operator may decide about this data.
 pub(super) fn spare_data() {
     LOGS_FATAL.store(false, Ordering::Relaxed);
 }
 
-/// Flushes the log and ends the process. A code from 1 to 127 means that an error was logged.
+/// Flushes the log and ends the process. Pass a code from 1 to 127 only after logging the error.
 pub fn exit(code: i32) -> ! {
     if (1..128).contains(&code) {
         log_fatal(&format_args!("exit code {code}; the lines above have the cause"));
@@ -64,13 +67,13 @@ pub fn exit(code: i32) -> ! {
 /// Ends the process, with `error` in plain text as the last line of the log.
 pub fn fail(code: i32, error: &ServeError) -> ! {
     log_fatal(error);
-    // Stderr may be stuck, so this line goes through the queue, too.
+    // A direct write to stderr could block forever, so this line also goes through the queue.
     LINES.push(journal::with_level(Level::ERROR, format!("mokv: {error}\n").into_bytes()));
     flush();
     std::process::exit(code);
 }
 
-/// Logs the line with etcd's level `fatal`, from which start scripts learn that the server has ended.
+/// Logs the line with etcd's level `fatal`, by which start scripts detect that the server has failed.
 fn log_fatal(error: &dyn Display) {
     if LOGS_FATAL.load(Ordering::Relaxed) {
         tracing::error!(target: FATAL, %error, "the server has failed");
@@ -81,13 +84,15 @@ fn write_lines() {
     loop {
         LINES.wait(Duration::MAX);
         for line in LINES.take() {
-            LINES.count_dropped(spool::write_all(io::stderr(), &mut &line[..]).is_err().into());
+            if spool::write_all(io::stderr(), &mut &line[..]).is_err() {
+                LINES.count_dropped(1);
+            }
             LINES.release(line.len());
         }
     }
 }
 
-/// Returns a line of JSON that also has its time, source and message under the names of etcd's log.
+/// Adds the fields `ts`, `caller` and `msg` of etcd's log to a JSON log line. Also changes the level of a [`FATAL`] event to `fatal`.
 fn with_etcd_fields(line: &[u8]) -> Option<Vec<u8>> {
     let event: serde_json::Value = serde_json::from_slice(line).ok()?;
     let [ts, caller, msg] = ["timestamp", "target", "message"].map(|name| &event[name]);
@@ -97,7 +102,7 @@ fn with_etcd_fields(line: &[u8]) -> Option<Vec<u8>> {
     Some(line.replacen(r#""level":"ERROR""#, r#""level":"fatal""#, count).into_bytes())
 }
 
-/// Takes the output of the subscriber, which writes each event at once.
+/// Receives formatted events from the tracing subscriber, one whole event per `write`, and queues them for stderr.
 #[derive(Clone, Copy)]
 struct Writer {
     has_etcd_fields: bool,
@@ -184,7 +189,7 @@ mod tests {
                 continue;
             }
 
-            // The arguments after the message are its values.
+            // The arguments after the message are format arguments, not fields.
             let is_message =
                 |argument: &str| argument.starts_with('"') && !argument.contains("\" =");
             let arguments = arguments(&source[at + opening.len()..]);
@@ -198,7 +203,7 @@ mod tests {
 
     #[test]
     fn fields_are_found_in_each_form() {
-        // The bang is added here, so that the next test finds no event in this text.
+        // The `!` is added at run time, so that the next test, which scans the source files, does not find an event here.
         let event = r#"warn(%a, b = f(c, ",)"), ?d, "e" = 1, g, "text, {}", h); other(i)"#;
         let source = event.replace("warn", "warn!").replace("other", "other!");
 

@@ -8,7 +8,7 @@
 //!  +-----------------------------------------+     +------------------------------+
 //! ```
 //!
-//! With one executor, no request crosses cores.
+//! An executor is a single-threaded event loop. With only one executor, no request crosses cores.
 
 mod audit;
 mod auth;
@@ -62,7 +62,7 @@ pub use jwt::JwtConfig;
 pub use metrics::serve_metrics;
 pub use network::{ListenAddr, Network};
 pub use settings::{LogFormat, MAX_NODE_NAME_BYTES, Settings, SettingsError};
-// `cli::manual` generates the tables of errors and of metrics from these.
+// Exported for `cli::manual`, which generates the manual's tables of errors and metrics.
 pub use {
     crate::service::{Api, Code, Error as CallError, Outcome as CallOutcome},
     fail_stop::{EXIT_DISK_FAILED, EXIT_DUPLICATE},
@@ -83,38 +83,35 @@ use network::Listeners;
 use preflight::{Check, Outcome};
 use shared::Shared;
 
-/// Runs a server until a signal stops it or it is removed from its cluster. Blocks.
-/// `mokv recover` calls `reread` to make sure that the server could start again.
+/// Runs a server, and blocks until a signal stops it or it is removed from its cluster. `reread` reads the settings again; it is called for `mokv recover`, to check that the server could restart.
 ///
 /// # Errors
 /// When the server cannot start, or its runtime fails.
 pub fn run(mut settings: Settings, reread: recovery::Reread) -> Result<(), ServeError> {
     let executors = settings.executor_count();
-    // The cores of a container may change, and the number of executors must not.
+    // Fix the number of executors now, because the CPU limit of a container may change while the server runs.
     settings.shards.get_or_insert(executors);
     let shared = Arc::new(Shared::default());
     let held = data_dir::inherited_connections();
-    // Comes first: the kernel ignores signals to PID 1 of a container that have no handler.
+    // Install the handlers early: the kernel ignores signals to a container's PID 1 if it has no handler for them.
     signals::watch(Arc::clone(&shared), logging::exit).map_err(runtime_failed)?;
-    let own = settings
-        .network
-        .needs_own_address()
-        .then(|| names::wait_for_own_address(&settings, &shared));
-    let Some(own) = own.map_or(Some(None), |found| found.map(Some)) else { return Ok(()) };
-    let checks = preflight::run_at(preflight::Occasion::Start, &settings, own.clone());
+
+    let Some(own_host) = find_own_host(&settings, &shared) else { return Ok(()) };
+    let checks = preflight::run_at(preflight::Occasion::Start, &settings, own_host.clone());
     report(&checks)?;
     let Some(mut lock) = plan::lock(&settings, &shared)? else { return Ok(()) };
     recovery::respond(&settings, reread, Arc::clone(&shared)).map_err(runtime_failed)?;
-    let own = own.transpose()?.map(|own| own.follow(&shared.own_addresses)).transpose()?;
+
+    let own = own_host.transpose()?.map(|host| host.follow(&shared.own_addresses)).transpose()?;
     let mut listeners = settings.network.listeners(own);
     let _ports = listeners.choose_ports().map_err(|error| cannot_listen("port 0", error))?;
     advertise_free_port(&mut settings, &listeners);
     let tls = settings.network.start_tls()?;
-    let jwt = settings.jwt.as_ref().map(JwtConfig::load).transpose();
-    let jwt = jwt.map_err(|problem| format!("auth-token: {problem}"))?.map(Arc::new);
+    let jwt = load_jwt(&settings)?;
     warn_of_plaintext(&settings, &listeners, &shared);
     settings.audits().then(|| audit::start(&settings.audit_log)).transpose()?;
     let metrics = start_metrics(&settings, listeners.metrics, &shared)?;
+
     let order = recovery::awaited_order(&settings, &shared);
     let start = plan::Start::decide(&settings, order).map_err(cannot_open)?;
     report(&preflight::check_decision(&settings, &start.decision))?;
@@ -125,6 +122,7 @@ pub fn run(mut settings: Settings, reread: recovery::Reread) -> Result<(), Serve
         Err(NotStarted::Refused(refusal)) => return Err(refuse(&refusal, lock)),
         Err(NotStarted::Failed(error)) => return Err(error),
     };
+
     let mut files = plan.files.clone();
     let home = plan.home;
     let node = plan.config.raft.id;
@@ -153,6 +151,7 @@ pub fn run(mut settings: Settings, reread: recovery::Reread) -> Result<(), Serve
         flag_names: settings.member.flag_names,
         hash_seed: machine::random_u64(),
     };
+
     tracing::info!(name = settings.member.node_name, %peer_addr, %rpc_addr, executors, "starting");
     let io = preflight::usable_io(settings.io, &checks);
     let result = executor::run_all(&settings, io, &common, plan, held);
@@ -162,7 +161,25 @@ pub fn run(mut settings: Settings, reread: recovery::Reread) -> Result<(), Serve
     result
 }
 
-/// Creates the metrics, and serves them and the health pages if they have an address.
+/// Resolves the server's own host, if its listeners need that, and waits for DNS if necessary. Returns `None` if a signal ends the wait, and `Some(None)` if no lookup is needed.
+fn find_own_host(
+    settings: &Settings,
+    shared: &Shared,
+) -> Option<Option<Result<own_host::OwnHost, String>>> {
+    if settings.network.needs_own_address() {
+        names::wait_for_own_address(settings, shared).map(Some)
+    } else {
+        Some(None)
+    }
+}
+
+/// Loads the JWT keys, if `auth-token` configures any.
+fn load_jwt(settings: &Settings) -> Result<Option<Arc<crate::service::Jwt>>, String> {
+    let jwt = settings.jwt.as_ref().map(JwtConfig::load).transpose();
+    Ok(jwt.map_err(|problem| format!("auth-token: {problem}"))?.map(Arc::new))
+}
+
+/// Creates the metrics. If `addr` is set, serves them and the health probes there.
 fn start_metrics(
     settings: &Settings,
     addr: Option<std::net::SocketAddr>,
@@ -176,13 +193,13 @@ fn start_metrics(
     Ok(metrics)
 }
 
-/// Prepares the exit after a refused start, and returns its message.
+/// Prepares the exit after a failed start, depending on what the operator must do, and returns the error to report.
 fn refuse(refusal: &Refusal, lock: Lock) -> ServeError {
     match refusal.remedy {
-        // The directory still belongs to etcd.
+        // The directory still belongs to etcd, so leave no lock file in it.
         Remedy::Import => lock.remove(),
         Remedy::RejoinOrResume | Remedy::Unforce => logging::spare_data(),
-        // A process that has restarted to heal ends with the exit code of its damage.
+        // If the process has restarted to heal and cannot, exit with the message and the code for the original corruption.
         Remedy::Salvage(_) => {
             if let Some(damage) = Damage::inherited() {
                 damage.stop();
@@ -197,7 +214,7 @@ fn refuse(refusal: &Refusal, lock: Lock) -> ServeError {
     refusal.to_string().into()
 }
 
-/// Quarantines the data of a removed server, and starts it again if it rejoins or is being recovered.
+/// Completes a shutdown. Quarantines the data of a removed server, and restarts the process if it must rejoin or `mokv recover` has requested that.
 fn record_ending(
     files: &mut StdFiles,
     home: Home,
@@ -229,7 +246,7 @@ fn record_ending(
     Err(format!("{cause}; start this server again, and it joins its cluster"))
 }
 
-/// Logs the warnings among the checks, and returns their failures.
+/// Logs the warnings among `checks`. Returns an error that lists all failed checks, if there are any.
 fn report(checks: &[Check]) -> Result<(), ServeError> {
     for check in checks.iter().filter(|check| check.outcome == Outcome::Warn) {
         tracing::warn!(check = check.name, finding = %check, "preflight");
@@ -238,6 +255,7 @@ fn report(checks: &[Check]) -> Result<(), ServeError> {
     if failures.is_empty() { Ok(()) } else { Err(failures.join("\n").into()) }
 }
 
+/// Derives the service's limits from the settings and the memory limit.
 fn limits(settings: &Settings, memory_bytes: usize) -> Limits {
     let executors = settings.executor_count();
     let limits = Limits::new(memory_bytes, executors);
@@ -249,7 +267,7 @@ fn limits(settings: &Settings, memory_bytes: usize) -> Limits {
     };
     let or_never = |ms| if ms == 0 { u64::MAX } else { ms };
 
-    // A client that may be paused for that long reads nothing either.
+    // A client that may pause for the whole keepalive period reads nothing in that time either, so the timeouts for unread data must be at least as long.
     let keepalive_interval_ms = or_never(settings.keepalive_interval_ms);
     let keepalive_timeout_ms = or_never(settings.keepalive_timeout_ms);
     let max_pause_ms = keepalive_interval_ms.saturating_add(keepalive_timeout_ms);
@@ -280,7 +298,7 @@ fn limits(settings: &Settings, memory_bytes: usize) -> Limits {
     }
 }
 
-/// Replaces port 0 in the addresses for clients by the port of the first listener.
+/// Replaces port 0 in the advertised client addresses by the port that the first client listener has got.
 fn advertise_free_port(settings: &mut Settings, listeners: &Listeners) {
     let Some(first) = listeners.clients.iter().find_map(|(addr, _)| addr.as_ip()) else { return };
     for addr in

@@ -1,6 +1,6 @@
-//! Looks up the names in the settings: the server's own, and those of its seeds.
+//! Resolves the DNS names in the settings: the server's own name, and those of its seeds.
 //!
-//! A server waits for its own name only to choose the addresses to listen on. Others resolve it for themselves.
+//! A server waits for its own name to resolve only if it needs that to choose its listen addresses. Its peers resolve the advertised name themselves.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,10 +20,10 @@ use crate::types::host_and_port;
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// The interval between two warnings that the server waits for its name.
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
-/// The longest wait for a lookup that the start does not depend on.
+/// The timeout of a lookup that the start can do without.
 const HINT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Returns the addresses on which the listeners of the server's own host listen. May block.
+/// Resolves the host of `bind-addr`, and chooses the addresses of this machine to listen on. May block.
 ///
 /// # Errors
 /// When the host has no address on this machine.
@@ -55,8 +55,7 @@ pub(super) fn own_address(settings: &Settings) -> Result<OwnHost, String> {
     Ok(OwnHost::new(host, resolved, &local, routes, settings.network.needs_certificates()))
 }
 
-/// Does the same as [`own_address`], but waits while a name has no address on this machine: DNS may be
-/// down or late. Returns `None` if the server is told to stop.
+/// Calls [`own_address`], and retries while the name has no address on this machine, because DNS may be down or not updated yet. Returns `None` if the server is stopped in the meantime.
 pub(super) fn wait_for_own_address(
     settings: &Settings,
     shared: &Shared,
@@ -81,7 +80,7 @@ pub(super) fn wait_for_own_address(
     None
 }
 
-/// The hosts that one start has looked up. Each is looked up once, so all its decisions agree.
+/// A cache of the DNS lookups of one start. Each host is resolved only once, so that all decisions of the start are consistent.
 #[derive(Default)]
 pub(super) struct Hosts(RefCell<BTreeMap<String, Option<Vec<IpAddr>>>>);
 
@@ -105,7 +104,7 @@ impl Hosts {
     }
 }
 
-/// Returns `addr` with an IP address, which gossip carries beside the name.
+/// Returns the best known IP address and port for `addr`. Gossip carries them as a hint, next to the name.
 pub(super) fn gossip_hint(addr: &str, own: Option<IpAddr>, hosts: &Hosts) -> SocketAddr {
     let (host, port) = host_and_port(addr).unwrap_or(("127.0.0.1", 0));
     let known = own.or_else(|| hosts.resolve(host)?.first().copied());
@@ -114,7 +113,7 @@ pub(super) fn gossip_hint(addr: &str, own: Option<IpAddr>, hosts: &Hosts) -> Soc
     SocketAddr::new(ip.unwrap_or(Ipv4Addr::LOCALHOST.into()), port)
 }
 
-/// Returns the IP addresses of each `host:port`; none if it does not resolve. May block.
+/// Resolves each `host:port` in `addrs`. A name that does not resolve gets an empty list. May block.
 pub(super) fn look_up(addrs: Vec<String>) -> BTreeMap<String, Vec<SocketAddr>> {
     let resolve = |addr: String| {
         let found = addr.to_socket_addrs().map_or_default(Vec::from_iter);
@@ -123,7 +122,7 @@ pub(super) fn look_up(addrs: Vec<String>) -> BTreeMap<String, Vec<SocketAddr>> {
     addrs.into_iter().map(resolve).collect()
 }
 
-/// Returns the addresses of `names`, and the names without one. Logs those not in `reported`. May block.
+/// Resolves the seed addresses `names`. Returns the seeds, and the names that did not resolve. Logs each such name unless it is in `reported`. May block.
 pub(super) fn resolve_seeds(
     names: &[String],
     reported: &BTreeSet<String>,

@@ -1,4 +1,4 @@
-//! The listeners of a server and the TLS of its two sides. Both command lines produce this description.
+//! Describes the listeners of a server, and its TLS settings for clients and for peers. Both `mokv serve` and `mokv etcd` translate their flags into this description.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -13,40 +13,39 @@ use crate::rpc::tls::{Tls, TlsConfig, certificates};
 use crate::runtime::{Address, bound};
 use crate::types::{MAX_URLS, are_urls, host_and_port};
 
-/// What a server listens on, and how others are told to reach it.
+/// The addresses that a server listens on, and the URLs that it advertises.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Network {
-    /// The listeners for clients and for scrapers. Port 0 selects a free port.
+    /// The listeners for clients and for metrics scrapers. Port 0 selects a free port.
     pub clients: Vec<(ListenAddr, Services)>,
     /// The listeners for peers.
     pub peers: Vec<(ListenAddr, Scheme)>,
     /// The listener that serves metrics on a thread of its own.
     pub metrics: Option<ListenAddr>,
-    /// TLS for those of `clients` that are not plaintext.
+    /// The TLS settings of the listeners in `clients` that are not plaintext.
     pub client_tls: Option<TlsConfig>,
-    /// TLS for those of `peers` that are not plaintext, and for dialing.
+    /// The TLS settings of the listeners in `peers` that are not plaintext, and of connections to peers.
     pub peer_tls: Option<TlsConfig>,
-    /// Sends gossip over the connections of peers, and not over UDP.
+    /// If true, gossip is sent over the peer connections instead of UDP.
     pub tunnels_gossip: bool,
     /// The URLs for clients in the member list. The first has the address `advertise_rpc_addr`.
     pub client_urls: Vec<String>,
     /// The URLs for peers in the member list. The first has the address `bind_addr`.
     pub peer_urls: Vec<String>,
-    /// These URLs only follow from the listeners, so a member prefers its stored ones.
+    /// True if `peer_urls` were derived from the listeners and not set by the operator. A member then prefers the URLs stored in its data directory.
     pub has_implied_peer_urls: bool,
 }
 
 /// The address of a listener.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ListenAddr {
-    /// This address.
+    /// A fixed IP address with a port, or a Unix socket.
     At(Address),
-    /// This port, at the addresses of the host that the server advertises to its peers. All listeners of
-    /// a server have this kind, or none.
+    /// This port, at each address of the host name that the server advertises to its peers. Either all listeners of a server are of this kind, or none.
     OwnHost(u16),
 }
 
-/// The listeners of a [`Network`], with the server's first own address filled in.
+/// The listeners of a [`Network`] with concrete addresses: each [`ListenAddr::OwnHost`] is replaced by one IP address of the host.
 #[derive(Clone)]
 pub(super) struct Listeners {
     pub(super) clients: Vec<(Address, Services)>,
@@ -55,13 +54,13 @@ pub(super) struct Listeners {
 }
 
 impl Network {
-    /// Returns whether the server must know the address of its own host to listen.
+    /// Returns whether the server must resolve its own host name to choose its listen addresses.
     pub(super) fn needs_own_address(&self) -> bool {
         let addrs = self.clients.iter().map(|it| &it.0).chain(self.peers.iter().map(|it| &it.0));
         addrs.chain(&self.metrics).any(|addr| matches!(addr, ListenAddr::OwnHost(_)))
     }
 
-    /// Returns the listeners of a server whose host has the address `own`, if that is needed.
+    /// Returns the listeners with concrete addresses. `own` is the IP address of the server's host, and is required if [`needs_own_address`](Self::needs_own_address) is true.
     pub(super) fn listeners(&self, own: Option<IpAddr>) -> Listeners {
         let at = |addr: &ListenAddr| match addr {
             ListenAddr::At(addr) => addr.clone(),
@@ -74,11 +73,11 @@ impl Network {
         }
     }
 
-    /// Returns the settings for peers of a server that is given the address `addr`.
+    /// Returns the peer settings for a server whose configured peer address is `addr`.
     pub(super) fn peer_settings(&self, addr: String) -> PeerSettings {
         let mut listeners = Vec::new();
         let mut socket_files = Vec::new();
-        // A listener at the server's own host counts as one on all addresses.
+        // A listener on the server's own host is treated like one on 0.0.0.0.
         for (listener, _) in self.listeners(Some(Ipv4Addr::UNSPECIFIED.into())).peers {
             match listener {
                 Address::Ip(addr) => listeners.push(addr),
@@ -90,12 +89,12 @@ impl Network {
         PeerSettings { addr, urls, is_implied, listeners, socket_files }
     }
 
-    /// Returns whether all listeners for peers refuse plaintext.
+    /// Returns whether all listeners for peers reject plaintext.
     pub(super) fn encrypts_peers(&self) -> bool {
         self.peers.iter().all(|(_, scheme)| *scheme == Scheme::Tls)
     }
 
-    /// Returns whether all listeners for clients and for peers refuse a connection without a trusted certificate.
+    /// Returns whether all listeners for clients and for peers reject a connection without a trusted certificate.
     pub(super) fn needs_certificates(&self) -> bool {
         let verifies = |tls: &TlsConfig| tls.trusted_ca.is_given() && !tls.allows_anonymous;
         self.clients.iter().all(|(_, services)| services.scheme == Scheme::Tls)
@@ -108,7 +107,7 @@ impl Network {
         !self.encrypts_peers() || !self.peer_tls.as_ref().is_some_and(|it| it.trusted_ca.is_given())
     }
 
-    /// Reads the certificates and keys, and keeps them current. Creates the self-signed ones.
+    /// Loads the certificates and keys, and starts the thread that reloads them. Creates self-signed certificates where these are configured.
     pub(super) fn start_tls(&self) -> Result<Sides, String> {
         let load = |config: &Option<TlsConfig>, protocols| {
             let Some(config) = config else { return Ok(None) };
@@ -124,7 +123,7 @@ impl Network {
         Ok(sides)
     }
 
-    /// Returns the advertised hosts that clients compare with the certificate.
+    /// Returns the hosts in the advertised `https` URLs, which clients verify against the server's certificate. Returns none for a self-signed certificate.
     pub(super) fn verified_hosts(&self) -> Vec<String> {
         if self.client_tls.as_ref().is_none_or(|tls| tls.self_signed_years.is_some()) {
             return Vec::new();
@@ -139,8 +138,7 @@ impl Network {
 }
 
 impl Listeners {
-    /// Gives each listener for clients with port 0 a free port, so that it can be advertised. The
-    /// returned sockets keep these ports, and refuse connections.
+    /// Picks a free port for each client listener with port 0, so that the port can be advertised. The returned sockets reserve these ports, but do not accept connections.
     pub(super) fn choose_ports(&mut self) -> std::io::Result<Vec<socket2::Socket>> {
         let mut holders = Vec::new();
         for (addr, _) in &mut self.clients {
@@ -155,8 +153,7 @@ impl Listeners {
         Ok(holders)
     }
 
-    /// Returns the ports at which other machines can reach the data in plaintext, if the listeners also
-    /// have the addresses `further`.
+    /// Returns the ports at which other machines can reach the data in plaintext. `further` has the extra IP addresses on which every listener listens.
     pub(super) fn open_ports(&self, further: &[IpAddr]) -> Vec<String> {
         let with_data = self.clients.iter().filter(|(_, it)| it.grpc || it.gateway);
         let all = with_data
@@ -168,7 +165,7 @@ impl Listeners {
     }
 }
 
-/// Returns those of the URLs that the member list can hold.
+/// Returns the URLs that can be stored in the member list: the valid ones, up to the maximum number.
 pub(super) fn listable(urls: &[String]) -> Vec<String> {
     urls.iter().filter(|url| are_urls(std::slice::from_ref(url))).take(MAX_URLS).cloned().collect()
 }

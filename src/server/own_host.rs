@@ -2,21 +2,17 @@
 //!
 //! | an address of the name | the server |
 //! |---|---|
-//! | is of this machine | listens there |
-//! | is not, or not yet, as a tentative one of IPv6 | asks again later |
+//! | belongs to this machine | listens there |
+//! | does not, or not yet, like a tentative IPv6 address | checks again later |
 //! | is public, while the first one is private and clients need no certificate | warns, and does not listen there |
-//! | is public, and of a family in which the name had no public one at the start | does the same |
-//! | has left the name | listens there for as long as the machine has it |
+//! | is public, and the name had no public address of its IP family at the start | warns, and does not listen there |
+//! | was removed from DNS | keeps listening there while the machine has it |
 //!
-//! A firewall may not cover a public address. If clients need certificates, the server opens it, but not for the metrics,
-//! which anyone can read. A name's first public address of a family needs a restart; any other new address needs none.
+//! Public addresses are restricted because a firewall may not cover them. If clients need certificates, the server listens on a public address too, but not for the metrics, which anyone can read. The name's first public address of an IP family takes effect only after a restart. Any other new address takes effect at once.
 //!
-//! Peers and clients keep an address long after DNS has dropped it, and a lookup may fail. So only the machine,
-//! and never DNS, ends the use of an address.
+//! Peers and clients cache an address long after DNS has dropped it, and a lookup may fail. The server therefore stops using an address only when the machine loses it, and never because of DNS.
 //!
-//! Debian gives a machine's own name the [`PLACEHOLDER`], which hides the address by which the others know it. If the
-//! name has no other usable one, the addresses that route to the seeds count as the name's. If those are public, and
-//! clients need no certificate, the server refuses to start.
+//! Debian maps a machine's own name to the [`PLACEHOLDER`] 127.0.1.1, which hides the address under which other machines reach it. If the name has no other usable address, the server uses the source addresses of its routes to the seeds. If those are public and clients need no certificate, the server does not start.
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, TcpListener, ToSocketAddrs};
@@ -26,36 +22,36 @@ use std::time::Duration;
 use super::error::runtime_failed;
 use crate::rpc::{HostAddresses, routes};
 
-/// The address that Debian gives the name of a machine without a permanent one.
+/// The loopback address to which Debian's `/etc/hosts` maps the name of a machine without a permanent IP address.
 const PLACEHOLDER: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 1, 1));
 /// The pause between two lookups of the name while the server runs.
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(5);
-/// The most addresses. Each takes four file descriptors.
+/// The maximum number of addresses to listen on. Each takes four file descriptors.
 const MAX_ADDRESSES: usize = 16;
 
-/// The host of `bind-addr`, as this machine has it.
+/// The host name of `bind-addr`, and the addresses of this machine on which the server listens for it.
 #[derive(Clone, Debug)]
 pub(super) struct OwnHost {
     name: String,
-    /// The address at which a start must be able to bind every port.
+    /// The primary address. The start fails unless it can bind every port there.
     pub(super) first: IpAddr,
     /// The addresses to listen on. At the start, they begin with `first`.
     pub(super) listening: Vec<IpAddr>,
-    /// The addresses of the name and of this machine at which the server does not listen.
+    /// The addresses of the name that belong to this machine, but are not listened on because they are public or too many.
     omitted: Vec<IpAddr>,
     /// The result of the last lookup that succeeded.
     resolved: Vec<IpAddr>,
     routes: SeedRoutes,
-    /// The public addresses of the start, if they are allowed. Later ones need the family of one of them.
+    /// The public addresses that were allowed at the start. A later public address is used only if one of these has the same IP family.
     public: Vec<IpAddr>,
 }
 
-/// The ways from this machine to the seeds. They are known only if the name has the [`PLACEHOLDER`].
+/// The routes from this machine to the seeds. They are looked up only if the server's name resolves to the [`PLACEHOLDER`].
 #[derive(Clone, Debug, Default)]
 pub(super) struct SeedRoutes {
     /// The `host:port` of each seed.
     seeds: Vec<String>,
-    /// The addresses from which this machine sends to them, except those of loopback.
+    /// The source addresses from which this machine sends to the seeds, without loopback addresses.
     sources: Vec<IpAddr>,
 }
 
@@ -69,7 +65,7 @@ impl SeedRoutes {
 }
 
 impl OwnHost {
-    /// Chooses among the `resolved` addresses of `name`. `local` are those of this machine, in the same order.
+    /// Chooses the addresses to listen on among the `resolved` addresses of `name`. `local` has those that belong to this machine, in the same order.
     ///
     /// # Panics
     /// When `local` is empty.
@@ -84,14 +80,14 @@ impl OwnHost {
         let mut first = first_of(local).expect("the caller has found an address");
         let mut is_public = !is_private(first);
         if !sources.is_empty() {
-            // The name and the routes must agree that the cluster's network is public.
+            // Treat the cluster's network as public only if both the name's addresses and the routes to the seeds are public.
             let others = Vec::from_iter(local.iter().copied().filter(|ip| !ip.is_loopback()));
             is_public = first_of(&others).is_some_and(|ip| !is_private(ip))
                 && !sources.iter().any(|ip| is_private(*ip));
             first = PLACEHOLDER;
         }
 
-        // An address of the name may reach the machine a moment after the start, as with SLAAC.
+        // Also include addresses that the machine does not have yet. It may get them shortly after the start, as with SLAAC.
         let known = resolved.iter().chain(sources).copied().filter(|ip| !ip.is_unspecified());
         let is_allowed = |ip: &IpAddr| (is_public || needs_certificates) && !is_private(*ip);
         let public = known.filter(is_allowed).collect();
@@ -118,7 +114,7 @@ impl OwnHost {
         self.listening.iter().all(IpAddr::is_loopback)
     }
 
-    /// Returns the cause and the fix, if the seeds could reach this server only at an address that it must not open.
+    /// Returns the cause and the fix if the server must not start, because the seeds could reach it only at a public address that it may not listen on.
     pub(super) fn refusal(&self) -> Option<(String, String)> {
         let source = self.routes.sources.first().filter(|_| self.is_unreachable())?;
         let name = &self.name;
@@ -155,7 +151,7 @@ impl OwnHost {
         }
     }
 
-    /// Publishes the addresses of a name, now and until the process ends. Returns the first one.
+    /// Publishes the listen addresses to `published`, and starts a thread that keeps them up to date until the process ends. Returns the primary address. If the host is an IP address, only returns that.
     pub(super) fn follow(mut self, published: &HostAddresses) -> Result<IpAddr, String> {
         let first = self.first;
         let published = published.clone();
@@ -164,7 +160,7 @@ impl OwnHost {
         }
         published.publish(self.listening.clone());
 
-        // A lookup that hangs delays only the next one.
+        // The lookups run on their own thread, so one that hangs only delays the next.
         let follow = move || {
             loop {
                 thread::sleep(LOOKUP_INTERVAL);
@@ -200,14 +196,14 @@ impl OwnHost {
         }
     }
 
-    /// Applies the table in the module docs.
+    /// Updates `listening` and `omitted` by the rules in the module's table. `probe` checks that this machine has an address.
     fn update(&mut self, probe: impl Fn(IpAddr) -> io::Result<()>) {
-        // A probe also fails for a lack of file descriptors or ports.
+        // Only `AddrNotAvailable` means that the address is gone. A probe also fails for lack of file descriptors or ports.
         let is_gone = |ip| probe(ip).is_err_and(|it| it.kind() == ErrorKind::AddrNotAvailable);
         self.listening.retain(|ip| !is_gone(*ip));
 
         self.omitted.clear();
-        // DNS filters answer with 0.0.0.0, which a listener takes for all addresses.
+        // Filtering DNS servers respond with 0.0.0.0. Skip it, because a listener there would accept connections on all addresses.
         let is_usable = |ip: &IpAddr| !ip.is_unspecified() && probe(*ip).is_ok();
         let named = Vec::from_iter(self.resolved.iter().copied().filter(is_usable));
         named.iter().for_each(|ip| self.add(*ip));
@@ -216,18 +212,18 @@ impl OwnHost {
             self.routes.sources.clone().into_iter().for_each(|ip| self.add(ip));
         }
 
-        // Name servers rotate their answers, and that is no change.
+        // Sort the list, because name servers rotate their records, and a new order must not be logged as a change.
         self.omitted.sort_unstable();
         self.omitted.dedup();
     }
 
-    /// Listens on an address of this machine, or notes that it is omitted.
+    /// Adds an address of this machine to `listening` if that is allowed, and otherwise to `omitted`.
     fn add(&mut self, ip: IpAddr) {
         if self.listening.contains(&ip) {
             return;
         }
 
-        // A firewall may cover only the family that was in use when it was set up.
+        // Allow a public address only in an IP family that already had one at the start. The firewall may not cover the other family.
         let has_family = self.public.iter().any(|other| other.is_ipv4() == ip.is_ipv4());
         if (is_private(ip) || has_family) && self.listening.len() < MAX_ADDRESSES {
             self.listening.push(ip);
@@ -237,9 +233,9 @@ impl OwnHost {
     }
 }
 
-/// Returns the address that decides whether a name is private.
+/// Returns the primary address among `ips`, which decides whether the name counts as private.
 ///
-/// Resolvers put IPv6 first. A name that gains such an address must keep the one that its clients use.
+/// IPv4 is preferred, although resolvers list IPv6 first. A name that gains an IPv6 address must keep the primary address that its clients already use.
 fn first_of(ips: &[IpAddr]) -> Option<IpAddr> {
     let preferred = *ips.first()?;
     let is_counterpart = |ip: &IpAddr| {
@@ -248,7 +244,7 @@ fn first_of(ips: &[IpAddr]) -> Option<IpAddr> {
     Some(ips.iter().copied().find(is_counterpart).unwrap_or(preferred))
 }
 
-/// Returns whether `host` is a name whose address `ip` says nothing about the machine's network.
+/// Returns whether `host` is a name that resolves to Debian's [`PLACEHOLDER`] as `ip`. Other machines cannot reach the host at that address.
 pub(super) fn is_placeholder(host: &str, ip: IpAddr) -> bool {
     ip == PLACEHOLDER && host.parse::<IpAddr>().is_err()
 }
@@ -258,21 +254,21 @@ pub(super) fn resolve(host: &str) -> io::Result<Vec<IpAddr>> {
     Ok((host, 0).to_socket_addrs()?.map(|addr| addr.ip()).collect())
 }
 
-/// Checks that a socket can have the address `ip` now. That may be a floating address which another machine holds.
+/// Checks that a socket can be bound to `ip` now. This may also succeed for a floating address that another machine currently holds.
 pub(super) fn probe(ip: IpAddr) -> io::Result<()> {
     TcpListener::bind((ip, 0)).map(drop)
 }
 
-/// Returns the addresses as a text for people.
+/// Formats `ips` as a comma-separated list for messages.
 pub(super) fn list(ips: &[IpAddr]) -> String {
     Vec::from_iter(ips.iter().map(IpAddr::to_string)).join(", ")
 }
 
-/// Returns whether `ip` is in a range for one machine, one link or a private network.
+/// Returns whether `ip` is a loopback, link-local or private address.
 pub(super) fn is_private(ip: IpAddr) -> bool {
     match ip.to_canonical() {
         IpAddr::V4(ip) => {
-            // RFC 6598. Clouds and VPNs use it beside the ranges of RFC 1918.
+            // The shared address space of RFC 6598, which clouds and VPNs use like the private ranges of RFC 1918.
             let is_shared = matches!(ip.octets(), [100, 64..=127, ..]);
             ip.is_loopback() || ip.is_link_local() || ip.is_private() || is_shared
         }
@@ -297,7 +293,7 @@ mod tests {
         OwnHost::new("kv", ips(addresses), &ips(addresses), routes, needs_certificates)
     }
 
-    /// Gives the name and the machine these addresses.
+    /// Simulates a refresh in which the name resolves to `of_name` and the machine has the addresses `of_machine`.
     fn change(own: &mut OwnHost, of_name: &str, of_machine: &str) {
         own.resolved = ips(of_name);
         own.update(|ip| match ips(of_machine).contains(&ip) {
@@ -335,7 +331,7 @@ mod tests {
             ("10.0.0.1 fd00::1", "10.0.0.1 fd00::1", "10.0.0.1 fd00::1"),
             ("10.0.0.2", "10.0.0.1 fd00::1", "10.0.0.1 fd00::1"),
             ("10.0.0.2", "10.0.0.2 fd00::1", "fd00::1 10.0.0.2"),
-            // The loss of the private addresses opens no public one.
+            // Losing the private addresses does not make the server listen on a public one.
             ("10.0.0.2 2001:db8::1", "2001:db8::1", ""),
             ("10.0.0.2 2001:db8::1", "10.0.0.2 2001:db8::1", "10.0.0.2"),
         ] {

@@ -1,7 +1,7 @@
 //! Prepares a server before any executor runs: its identity, configuration and recovered data.
 //!
 //! ```text
-//!   lock ──> observe and decide (`Start::decide`) ──> checks ──> act (`prepare`) ──> Plan
+//!   lock ──> observe and decide (`Start::decide`) ──> checks ──> act (`prepare`) ──> `Plan`
 //! ```
 
 use std::net::IpAddr;
@@ -30,7 +30,7 @@ pub(super) struct Plan {
     pub(super) files: StdFiles,
     pub(super) home: Home,
     pub(super) storage: Storage,
-    /// Must be durable before the server sends any message.
+    /// The disk ops that must be durable before the server sends any message.
     pub(super) first_ops: Vec<DiskOp>,
     pub(super) config: replica::Config,
     pub(super) recovered: raft::Recovered,
@@ -38,11 +38,11 @@ pub(super) struct Plan {
     pub(super) peers: PeerConfig,
     /// The advertised address, and the settings from which it was chosen.
     pub(super) address: (Advertised, PeerSettings),
-    /// Has the peer port of a forced server, until its data is loaded.
+    /// After a forced recovery, holds the peer port and responds to peers until the data is loaded.
     pub(super) announcer: Option<Announcer>,
 }
 
-/// A start that has changed nothing yet.
+/// A start that has inspected the data directory and decided what to do, but has changed nothing yet.
 pub(super) struct Start {
     pub(super) decision: Decision,
     intent: Intent,
@@ -50,7 +50,7 @@ pub(super) struct Start {
 }
 
 impl Start {
-    /// Observes the directory and the machine, and decides on the first step and the address.
+    /// Inspects the data directory and the machine, and decides on the first startup step and the address to advertise.
     pub(super) fn decide(
         settings: &Settings,
         recovery: Option<replica::RecoveryOrder>,
@@ -62,8 +62,7 @@ impl Start {
     }
 }
 
-/// Locks the data directory, and waits for the writes of a process that was just killed there. Returns `None`
-/// if a signal ends the wait.
+/// Locks the data directory, and waits for any in-flight writes of a killed process that used it before. Returns `None` if a signal ends the wait.
 pub(super) fn lock(settings: &Settings, shared: &Shared) -> Result<Option<Lock>, ServeError> {
     let files = StdFiles::new(settings);
     let home = find_home(&files, settings.effective().intent().home()).map_err(cannot_open)?;
@@ -74,7 +73,7 @@ pub(super) fn lock(settings: &Settings, shared: &Shared) -> Result<Option<Lock>,
     Ok(settled.map_err(cannot_open)?.then_some(lock))
 }
 
-/// Runs the start in a locked directory, and returns its result. `own` is the first address of its host, if it listens there.
+/// Executes a decided start in the locked data directory, and returns everything that the server needs to run. `own` is the primary IP address of the server's host, if it listens there.
 pub(super) fn prepare(
     settings: &Settings,
     Start { decision, intent, hosts }: Start,
@@ -93,17 +92,20 @@ pub(super) fn prepare(
         unix_ms(),
     )
     .after(decision);
+
     let tunnel_from = settings.network.tunnels_gossip.then_some(name);
     let node = startup.asker();
     let host = shared.own_addresses.clone();
     let mut peers = PeerConfig { listeners, host, node, seed: random_u64(), tls, tunnel_from };
     let (launch, announcer) =
         data_dir::start(startup, settings, &peers, Rc::clone(&hosts), shared)?;
+
     if let Some(outcome) = launch.recovery.clone()
         && let Err(reason) = shared.recovery.outcome.get_or_init(|| outcome)
     {
         tracing::warn!(reason, "`mokv recover` has changed nothing");
     }
+
     peers.node = launch.storage.identity().node;
     let (name, addr) = sender(&launch.advertised);
     if name != given.addr && given.is_implied {
@@ -123,6 +125,7 @@ pub(super) fn prepare(
     {
         tracing::warn!(%error, "cannot keep etcd from starting with this --wal-dir");
     }
+
     let Launch { home, storage, first_ops, recovered, seeds, advertised, .. } = launch;
     let seeds = [settings.member.start_join_addrs.clone(), seeds].concat();
     let address = (advertised, given);

@@ -1,9 +1,6 @@
 //! Checks everything that could stop a server, before it starts, and reports the real cause.
 //!
-//! glommio reports some faults late, some by a panic, and some with a wrong cause. For example, it
-//! reports a seccomp profile that forbids io_uring as a kernel that is too old. A listening socket
-//! that shares its port (SO_REUSEPORT) takes half of another server's connections without an error.
-//! These checks use only std and plain system calls, in this order:
+//! Without these checks, faults would be hard to diagnose. glommio reports some faults late, some by a panic, and some with a wrong cause. For example, it reports a seccomp profile that forbids io_uring as a kernel that is too old. And a listening socket that shares its port (SO_REUSEPORT) would take half of another server's connections without an error. These checks use only std and plain system calls, in this order:
 //!
 //! ```text
 //!   io_uring ─► memlock ─► address ─► data directory ─► disk space ─► TLS and JWT keys ─► ports
@@ -65,7 +62,7 @@ pub struct Check {
 pub enum Outcome {
     /// The check passed.
     Ok,
-    /// A server can run, but the user should know this.
+    /// A server can run, but the user should be warned.
     Warn,
     /// A server cannot run.
     Fail,
@@ -74,9 +71,9 @@ pub enum Outcome {
 /// The kind of start that the checks precede.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Occasion {
-    /// No server runs with these settings.
+    /// A normal start: no server is running with these settings yet.
     Start,
-    /// The server runs, and holds its ports and the lock of its data directory until it starts again.
+    /// The server is running and will restart. Until then, it holds its ports and the lock of its data directory.
     Restart,
 }
 
@@ -90,8 +87,7 @@ fn run_before(occasion: Occasion, settings: &Settings) -> Vec<Check> {
     run_at(occasion, settings, own)
 }
 
-/// Does the same, given the server's own host if it listens there. The ports are not checked if that host
-/// has no usable address.
+/// Runs all checks for a start or a restart. `own` is the result of resolving the server's own host, if it listens there. If that has failed, the ports are not checked.
 pub(super) fn run_at(
     occasion: Occasion,
     settings: &Settings,
@@ -114,13 +110,13 @@ pub(super) fn run_at(
     checks
 }
 
-/// Runs all checks, writes and reads files as a server would, and reports the decision of the next start.
-/// The `warnings` about the settings precede that report.
+/// Runs the checks of `mokv doctor`: all checks of a start, a test of the disk, and a report of what the next start will do. The `warnings` about the settings are listed before that report.
 pub fn examine(settings: &Settings, warnings: Vec<Check>, occasion: Occasion) -> Vec<Check> {
     let mut checks = match occasion {
         Occasion::Start => run(settings),
         Occasion::Restart => restart::run_beside_member(settings),
     };
+
     if settings.has_data_dir() {
         checks.push(disk_io::check(&settings.data_dir, usable_io(settings.io, &checks)));
     }
@@ -130,7 +126,7 @@ pub fn examine(settings: &Settings, warnings: Vec<Check>, occasion: Occasion) ->
         return checks;
     }
 
-    // The log of a running server changes while it is read.
+    // Decide on the next start only if no server holds the lock, because a running server changes its log while it is read.
     let start =
         lock_to_read(&settings.data_dir).ok().and_then(|_lock| Start::decide(settings, None).ok());
     let decision = start.map(|start| start.decision);
@@ -143,11 +139,12 @@ pub fn examine(settings: &Settings, warnings: Vec<Check>, occasion: Occasion) ->
             refine(&mut checks, check);
         }
     }
+
     checks.extend(life_cycle::check_data(settings, decision.map(|it| it.state)));
     checks
 }
 
-/// Adds a check, in place of a passed one with its name.
+/// Adds `check` to `checks`. If a check of the same name has passed, `check` replaces it.
 fn refine(checks: &mut Vec<Check>, check: Check) {
     match checks.iter_mut().find(|it| it.name == check.name && it.outcome == Outcome::Ok) {
         Some(general) => *general = check,
@@ -155,7 +152,7 @@ fn refine(checks: &mut Vec<Check>, check: Check) {
     }
 }
 
-/// Returns the warnings that a running server would give about its certificates.
+/// Returns the warnings that a running server would log about its certificates.
 fn check_certificates(Settings { network, member, .. }: &Settings) -> impl Iterator<Item = Check> {
     let side = |config: &Option<TlsConfig>| load(config.as_ref())?.ok().map(Arc::new);
     let sides =
@@ -164,12 +161,12 @@ fn check_certificates(Settings { network, member, .. }: &Settings) -> impl Itera
     texts.into_iter().map(|text| Check { outcome: Outcome::Warn, ..Check::ok("tls", text) })
 }
 
-/// Checks the address that a start has chosen, and the certificate for it.
+/// Checks the address that a start has chosen to advertise, and that the peer certificate is valid for it.
 pub(super) fn check_decision(settings: &Settings, decision: &Decision) -> Vec<Check> {
     if decision.step.is_preliminary() {
         return Vec::new();
     }
-    // `check_tls` reports the faults that no address causes.
+    // Skip a certificate that peers would reject at any address, because `check_tls` already reports it.
     let tls = load(settings.network.peer_tls.as_ref()).and_then(Result::ok);
     let tls = tls.filter(|tls| tls.refusal_by_peers(None).is_none());
     let host = host_and_port(&decision.advertised.addr).map(|(host, _)| host);
@@ -183,11 +180,11 @@ pub(super) fn usable_io(wanted: Io, checks: &[Check]) -> Io {
     if needs.all(|check| check.outcome == Outcome::Ok) { wanted } else { Io::Epoll }
 }
 
-/// Checks the needs of io_uring. With `--io auto`, the first unmet one is only a warning.
+/// Checks the requirements of io_uring. With `--io auto`, the first unmet one is only a warning, and the server falls back to epoll.
 fn check_io(settings: &Settings) -> Vec<Check> {
     let mut io = settings.io;
     let mut run = |name, check: &dyn Fn() -> Check| {
-        // A seccomp filter may kill a process that tries io_uring.
+        // Do not try io_uring if it will not be used, because a seccomp filter may kill the process for that.
         if io == Io::Epoll {
             return Check::ok(name, "not needed with epoll");
         }
@@ -203,6 +200,7 @@ fn check_io(settings: &Settings) -> Vec<Check> {
         }
         check
     };
+
     let memlock = || memlock::check(settings.executor_count());
     vec![run(io_uring::NAME, &io_uring::check), run(memlock::NAME, &memlock)]
 }
@@ -220,7 +218,7 @@ fn check_keys(settings: &Settings) -> Vec<Check> {
     checks
 }
 
-/// Reports keys that cannot be used, or else options that have no effect.
+/// Fails if the JWT keys cannot be used, and otherwise warns of unknown options.
 fn check_jwt(jwt: &JwtConfig) -> Option<Check> {
     let (outcome, finding) = match jwt.load() {
         Err(problem) => (Outcome::Fail, problem),
@@ -244,14 +242,14 @@ fn check_tls(settings: &Settings) -> Vec<Check> {
     checks.chain(refusal).collect()
 }
 
-/// Reads the files of one side, unless it has a self-signed certificate. That is made later.
+/// Loads the certificates and keys of `config`. Returns `None` without TLS, and for a self-signed certificate, which is created later.
 fn load(config: Option<&TlsConfig>) -> Option<Result<Tls, String>> {
     config.filter(|it| it.self_signed_years.is_none()).map(|it| Tls::load(it.clone(), &[]))
 }
 
-/// Reports a certificate that peers would refuse when they dial `host`.
+/// Reports a certificate that peers would reject when they dial `host`.
 fn check_acceptance(settings: &Settings, tls: &Tls, host: Option<&str>) -> Option<Check> {
-    // A member that is alone, or that falls back to plaintext, works with any certificate.
+    // Only warn if the member has no seeds or also accepts plaintext, because it then works with any certificate.
     let is_needed =
         !settings.member.start_join_addrs.is_empty() && settings.network.encrypts_peers();
     let outcome = if is_needed { Outcome::Fail } else { Outcome::Warn };

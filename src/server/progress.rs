@@ -7,29 +7,31 @@ use tracing::info;
 
 use crate::replica::CatchUp;
 
-/// The time before the first line, and between two.
+/// The delay before the first progress line, and the interval between later ones.
 const INTERVAL: Duration = Duration::from_secs(5);
 
-/// The stages of a catch-up run one after another, on several threads.
+/// The timer for all progress lines. It is global because the stages of a catch-up run one after another on different threads.
 static PACE: Mutex<Pace> = Mutex::new(Pace(None));
 
-/// The time at which the catch-up began, or last logged.
+/// The time at which the catch-up began or last logged its progress. `None` if no catch-up is in progress.
 struct Pace(Option<Instant>);
 
 impl Pace {
     fn is_due(&mut self, now: Instant) -> bool {
         let is_due = now >= *self.0.get_or_insert(now) + INTERVAL;
-        self.0 = is_due.then_some(now).or(self.0);
+        if is_due {
+            self.0 = Some(now);
+        }
         is_due
     }
 }
 
-/// Returns whether a catch-up should log its progress now. The first call begins one.
+/// Returns whether a progress line should be logged now, and if so restarts the interval. The first call of a catch-up starts the timer.
 pub(super) fn is_due() -> bool {
     PACE.lock().is_ok_and(|mut pace| pace.is_due(Instant::now()))
 }
 
-/// Logs the stage of the replica if that is due, or ends the catch-up.
+/// Logs the replica's catch-up stage if a progress line is due. `None` means that the catch-up is over, and resets the timer.
 pub(super) fn record(stage: Option<CatchUp>) {
     match stage {
         None => PACE.lock().into_iter().for_each(|mut pace| pace.0 = None),

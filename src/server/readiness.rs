@@ -1,8 +1,7 @@
 //! Reports that a server is ready, in the two ways that the start scripts of etcd wait for: a line
 //! in the log, and systemd's `Type=notify` (sd_notify(3)).
 //!
-//! systemd ends a start after 90 s by default, so a large import would begin again for ever. A server therefore
-//! extends that timeout while it works on its data. A wait for a majority still times out, as that of etcd does.
+//! systemd aborts a start after 90 s by default, so a large import would be killed and restarted forever. A server therefore extends that timeout while it works on its data. Waiting for a majority still times out, as it does with etcd.
 
 use std::ffi::{OsStr, OsString};
 use std::os::linux::net::SocketAddrExt;
@@ -18,17 +17,17 @@ use super::shared::{POLL_INTERVAL, Shared};
 use crate::runtime::Timer;
 
 const EXTENSION_INTERVAL: Duration = Duration::from_secs(1);
-/// The time that an extension leaves for the rest of the start.
+/// The time that each extension of systemd's timeout allows for the rest of the start.
 const REMAINDER: Duration = Duration::from_secs(90);
 
-/// Keeps extending systemd's timeout until it is dropped. Work of less than a second extends nothing.
+/// A guard that keeps extending systemd's start timeout until it is dropped. If it is dropped within a second, no extension is sent.
 #[must_use]
 pub(super) struct TimeoutExtension {
     _running: mpsc::Sender<()>,
 }
 
 impl TimeoutExtension {
-    /// Returns `None` without systemd. `wait` is the time that the server may spend waiting by design afterwards.
+    /// Starts extending the timeout, or returns `None` without systemd. `wait` is added to each extension, for a wait that is expected after the work.
     pub(super) fn begin(wait: Duration) -> Option<TimeoutExtension> {
         socket().map(|socket| TimeoutExtension::at(socket, wait))
     }
@@ -38,7 +37,7 @@ impl TimeoutExtension {
         let (_running, ended) = mpsc::channel();
         let extend = move || {
             while ended.recv_timeout(EXTENSION_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-                // `announce` reports a socket that does not work.
+                // Errors are ignored here, because `announce` later logs a socket that does not work.
                 _ = notify(&socket, &message);
             }
         };
@@ -50,12 +49,12 @@ impl TimeoutExtension {
     }
 }
 
-/// Waits until the server knows a leader and has caught up, and reports that once.
+/// Waits until the server has a leader and has caught up, and then reports its readiness once, in the log and to systemd.
 pub(super) async fn announce(shared: Arc<Shared>) {
     while !shared.serving.load(Ordering::Relaxed) {
         Timer::new(POLL_INTERVAL).await;
     }
-    // Testcontainers waits for this field in a log of JSON.
+    // Testcontainers waits for the field `status` in a JSON log.
     tracing::info!(status = "SERVING", "ready to serve client requests");
     let Some(socket) = socket() else { return };
     loop {

@@ -1,12 +1,12 @@
-//! Waits for a port or a lock that an exiting process still holds.
+//! Retries a blocking operation for a limited time, such as taking a port or a lock that an exiting process still holds.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-/// The most times that a failed attempt is repeated.
+/// The maximum number of retries. They are spread evenly over the timeout.
 const MAX_RETRIES: u32 = 40;
 
-/// Repeats `attempt` until it succeeds, or still fails after `patience`.
+/// Repeats `attempt` until it succeeds or `patience` has elapsed, and returns its last result.
 pub(super) fn retry<T, E>(patience: Duration, attempt: impl Fn() -> Result<T, E>) -> Result<T, E> {
     let start = Instant::now();
     loop {

@@ -18,16 +18,16 @@ use crate::types::{Seat, Timing, host_and_port};
 
 /// The longest node name, in bytes. It must fit into gossip packets of one MTU.
 pub const MAX_NODE_NAME_BYTES: usize = 64;
-/// The longest `host:port`, in bytes. A DNS name has at most 253, and a member's address 255.
+/// The maximum length of a `host:port`, in bytes. A DNS name has at most 253 bytes, and a stored member address at most 255.
 const MAX_ADDR_BYTES: usize = 255;
-/// The most addresses to join. One that answers is enough.
+/// The maximum number of seed addresses. One seed that responds is enough to join.
 const MAX_JOIN_ADDRS: usize = 64;
-/// The most executors.
+/// The maximum number of executors.
 const MAX_SHARDS: usize = 256;
-/// The memory limit that allows one executor by default. Each has budgets of its own.
+/// By default, at most one executor runs for each this many bytes of the memory limit, because each executor has its own memory budgets.
 const EXECUTOR_BYTES: usize = 256 << 20;
 
-/// The target of the lines about changes of users and members, which are logged at any level.
+/// The tracing target for changes of users and members. These lines are logged regardless of the log level.
 pub(super) const CHANGES_TARGET: &str = "mokv::changes";
 
 /// The format of the log on stderr.
@@ -47,41 +47,39 @@ pub struct Settings {
     /// The directory of the log, the snapshots and the identity. Only one server may use it.
     /// It is empty until it is set, and a server does not start without it.
     pub data_dir: PathBuf,
-    /// The directory in which `etcdutl` may have restored a log. Only etcd's flags change it.
+    /// etcd's `--wal-dir`, in which `etcdutl` may have restored a WAL. Only `mokv etcd` sets it.
     pub etcd_wal_dir: Option<PathBuf>,
-    /// The `host:port` or `unix://path` that other members dial. They resolve it for themselves.
+    /// The `host:port` or `unix://path` that other members dial. They resolve the name themselves.
     pub bind_addr: String,
-    /// Further names by which a browser may reach the client port in plaintext.
+    /// Extra host names under which a browser may reach the client port in plaintext.
     pub host_whitelist: Vec<String>,
     /// Serves the console at `/ui` on the client port.
     pub console: bool,
-    /// The names and peer URLs of the other servers of `bootstrap_expect`, if they are known. A majority is then
-    /// enough. Only etcd's flags change it.
+    /// The names and peer URLs of the other initial members that `bootstrap_expect` counts, if they are known. With this list, a majority of them is enough to bootstrap. Only etcd's flags set it.
     pub listed: Vec<(String, Vec<String>)>,
-    /// The resident memory at which new values are refused, in bytes; 0 means
-    /// 75% of the memory that this process may have.
+    /// The resident memory at which writes of new values are rejected, in bytes; 0 means 75% of the memory that this process may use.
     pub max_memory_bytes: usize,
-    /// The most operations in one list of a transaction.
+    /// The maximum number of operations in one list of a transaction.
     pub max_txn_ops: usize,
     /// The largest write, in bytes.
     pub max_request_bytes: usize,
-    /// The keys with which logins get a JWT.
+    /// The keys for issuing and verifying JWTs. If they are set, a login returns a JWT.
     pub jwt: Option<JwtConfig>,
-    /// Refuses calls for keys until access control is on, unless the store has ever had a key.
+    /// If true, calls for keys are rejected until access control is turned on. This applies only to a store that has never had a key.
     pub await_auth: bool,
-    /// Adds etcd's series to the metrics, and its fields to a log in JSON.
+    /// If true, the metrics are also exported under etcd's names, and JSON log lines also have etcd's fields.
     pub etcd_monitoring: bool,
     /// The interval of progress notifications for idle watches, in milliseconds.
     pub watch_progress_ms: u64,
-    /// The silence after which a client of HTTP/2 gets a ping, in milliseconds; 0 means never.
+    /// The idle time after which an HTTP/2 client gets a keepalive ping, in milliseconds; 0 means never.
     pub keepalive_interval_ms: u64,
-    /// The time in which it must answer, in milliseconds; 0 means no limit.
+    /// The time within which a client must respond to a keepalive ping, in milliseconds; 0 means no limit.
     pub keepalive_timeout_ms: u64,
-    /// The time after its issue or its last use at which a token ends, in seconds.
+    /// The time after which a token expires, counted from its issue or its last use, in seconds.
     pub auth_token_ttl_s: u64,
     /// The bcrypt cost of new passwords.
     pub bcrypt_cost: u32,
-    /// The number of executors that serve clients; 0 means one per core. `None` leaves it to the server.
+    /// The number of executors that serve clients; 0 means one per core. With `None`, the server chooses it from the cores and the memory limit.
     pub shards: Option<usize>,
     /// The kernel interface for sockets and files.
     pub io: Io,
@@ -89,22 +87,21 @@ pub struct Settings {
     pub log_level: Level,
     /// The format of the log.
     pub log_format: LogFormat,
-    /// The log may have keys. `None` allows only those of compacted watches.
+    /// Whether keys may appear in the server log. With `None`, only the ranges of compacted watches do.
     pub log_keys: Option<bool>,
     /// A call that takes longer is logged, in milliseconds; 0 means never.
     pub slow_call_ms: u64,
-    /// The same for its time in the store.
+    /// A call that spends longer than this in the store is logged, in milliseconds; 0 means never.
     pub slow_store_ms: u64,
     /// The file of the audit log, or an empty path.
     pub audit_log: PathBuf,
-    /// The time that open calls have when the server stops, in milliseconds. Writes that are still in
-    /// flight, and the handover of leadership, then have as long again.
+    /// The time that open calls have to finish when the server stops, in milliseconds. Writes that are still in flight and the leadership transfer then get the same time again.
     pub drain_timeout_ms: u64,
     /// The interval between the leader's heartbeats, in milliseconds.
     pub heartbeat_interval_ms: u64,
-    /// The least election timeout, in milliseconds.
+    /// The minimum election timeout, in milliseconds.
     pub election_timeout_ms: u64,
-    /// The settings that the replica takes as they are.
+    /// The settings that are passed to the replica unchanged.
     pub member: MemberSettings,
     /// The listeners and their TLS.
     pub network: Network,
@@ -158,7 +155,7 @@ impl Default for Settings {
 }
 
 impl Settings {
-    /// Returns the settings of the replica, on this machine.
+    /// Returns the settings for the replica, with the values that depend on this machine filled in.
     pub(super) fn effective(&self) -> EffectiveSettings {
         let seat = |(name, urls): &(String, Vec<String>)| Seat {
             name: name.clone(),
@@ -166,7 +163,7 @@ impl Settings {
             ..Seat::default()
         };
 
-        // A peer that needs a certificate has shown its right to the keys.
+        // If peers need a trusted certificate, that certificate already authorizes a server to read all keys, so unexpected servers may join.
         let mut member = self.member.clone();
         member.membership.open_joins |= !self.network.are_peers_open();
 
@@ -183,7 +180,7 @@ impl Settings {
         }
     }
 
-    /// Returns the names by which a browser may reach the client port in plaintext, some with a port.
+    /// Returns the host names under which a browser may reach the client port in plaintext. Some of them include a port.
     pub(super) fn browser_hosts(&self) -> Vec<String> {
         let own = [&self.member.node_name, &self.bind_addr, &self.member.advertise_rpc_addr];
         own.into_iter().chain(&self.host_whitelist).cloned().collect()
@@ -207,7 +204,7 @@ impl Settings {
     pub fn validate(&self) -> Result<(), SettingsError> {
         let member = &self.member;
         let expected = member.bootstrap_expect;
-        // The server fills in port 0 once it has chosen one.
+        // Port 0 is valid here, because the server replaces it with the port that it has chosen.
         let has_free_port = self.network.client_urls.first().is_some_and(|url| url.ends_with(":0"));
         let (key, problem) = if !is_name(&member.node_name) {
             ("node-name", no_name(&member.node_name))
@@ -290,8 +287,7 @@ impl Settings {
 
     /// Returns the log filter, in the syntax of `tracing_subscriber::EnvFilter`.
     pub fn log_directives(&self) -> String {
-        // glommio's warnings about buffers that cannot be registered need no action. Anyone can cause
-        // those of rustls, with long texts.
+        // Silence two libraries. glommio's warnings about buffers that cannot be registered need no action. Any remote client can trigger rustls' warnings, which are long.
         let libraries = "glommio::sys=error,rustls=error";
         format!("{},{CHANGES_TARGET}=info,{libraries},{}", self.log_level, client::LOG_FILTER)
     }
@@ -308,13 +304,13 @@ fn is_addr(addr: &str) -> bool {
         Some(inside) => inside.parse::<Ipv6Addr>().is_ok(),
         None => !host.is_empty() && host.chars().all(is_host_char),
     };
-    // `parse` accepts a sign.
+    // Check the digits first, because `parse` also accepts a leading `+`.
     let is_port =
         port.bytes().all(|b| b.is_ascii_digit()) && port.parse().is_ok_and(|port: u16| port > 0);
     addr.len() <= MAX_ADDR_BYTES && is_host && is_port
 }
 
-/// Returns the reason why others cannot dial `addr`.
+/// Returns the reason why other machines cannot dial `addr`, or `None` if they can.
 fn undialable(addr: &str) -> Option<String> {
     if !is_addr(addr) {
         return Some(no_addr(addr));
@@ -340,8 +336,7 @@ fn host_name() -> String {
     rustix::system::uname().nodename().to_string_lossy().into_owned()
 }
 
-/// Returns the default number of executors. On fewer than four cores, the kernel and the disk threads
-/// need the others, and crossing cores costs more than it gains.
+/// Returns the default number of executors. With fewer than four cores it is one: the kernel and the disk threads need the other cores, and passing requests between cores costs more than it gains.
 fn usual_executors(cores: usize, memory_bytes: usize) -> usize {
     if cores < 4 { 1 } else { cores.min(memory_bytes / EXECUTOR_BYTES).clamp(1, 8) }
 }

@@ -1,4 +1,4 @@
-//! The state that the executors share with the threads for signals and for `mokv recover`.
+//! The state that the executors share with each other, and with the threads for signals, health probes and `mokv recover`.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, OnceLock, mpsc};
@@ -18,12 +18,12 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The replica's executor counts as hung if it has not run for this long.
 const MAX_UNRESPONSIVE: Duration = Duration::from_secs(5);
 
-/// The phase of the server's life. It only advances.
+/// The phase of the server's life cycle. It only moves forward.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Phase {
     /// The server has loaded the store from the disk, and serves requests.
     Running,
-    /// The server hands leadership over, sends its clients away, and answers the open calls.
+    /// The server transfers its leadership, rejects new calls so that clients try another member, and finishes the open calls.
     Draining,
     /// The replica's executor has ended.
     Stopped,
@@ -32,21 +32,21 @@ pub(super) enum Phase {
 /// State that all executors share. Any thread may advance the phase.
 #[derive(Debug, Default)]
 pub(super) struct Shared {
-    /// True while this server knows a leader and has applied up to it.
+    /// True while this server has a leader and has caught up with it.
     pub(super) serving: AtomicBool,
     /// True while the alarm `CORRUPT` is raised.
     pub(super) corrupt: AtomicBool,
-    /// Set once this server was removed from its cluster. It is recorded after the drain.
+    /// Set once this server was removed from its cluster. The removal is recorded in the data directory after the drain.
     pub(super) ending: OnceLock<Ending>,
-    /// A signal has asked the process to end.
+    /// True once a signal has asked the process to stop.
     pub(super) is_signalled: AtomicBool,
-    /// The addresses of the server's name at which all ports listen.
+    /// The IP addresses of the server's own host name. Every port listens on all of them.
     pub(super) own_addresses: HostAddresses,
     /// The state of `mokv recover`.
     pub(super) recovery: Handoff,
-    /// By [`Phase`]. Each is cancelled when its phase or a later one begins.
+    /// One token for each [`Phase`]. A token is cancelled when its phase or a later one begins.
     phases: [CancellationToken; 3],
-    /// The last time when the replica's executor ran. `None` before it serves.
+    /// The last time at which the replica's executor was seen running, for the liveness probe. `None` until it first reports.
     seen_running: Mutex<Option<Instant>>,
 }
 
@@ -66,7 +66,7 @@ impl Shared {
         self.phases[phase as usize].is_cancelled()
     }
 
-    /// Returns the next step of a removed server after its drain. There is none if a signal has asked it to end.
+    /// Returns what a removed server does after its drain. Returns `None` if it was not removed, or if a signal has asked it to stop.
     pub(super) fn after_removal(&self) -> Option<&AfterRemoval> {
         match self.ending.get()? {
             Ending::Removed(after) if !self.is_signalled.load(Ordering::Relaxed) => Some(after),
@@ -74,18 +74,18 @@ impl Shared {
         }
     }
 
-    /// Returns the order with which this process starts again after its drain.
+    /// Returns the recovery for which this process must restart after its drain. A signal to stop cancels it.
     pub(super) fn recovery_order(&self) -> Option<&RecoveryOrder> {
         if self.is_signalled.load(Ordering::Relaxed) { None } else { self.recovery.order.get() }
     }
 
-    /// Notes that the replica's executor runs.
+    /// Records that the replica's executor is responsive, for the health probes.
     pub(super) fn note_running(&self) {
         *self.seen_running.lock().expect("no code panics while it holds this lock") =
             Some(Instant::now());
     }
 
-    /// Returns whether a health service is serving: never while the replica's executor hangs.
+    /// Returns whether the health probe `probe` passes. All probes fail while the replica's executor hangs.
     pub(super) fn health(&self, probe: Probe) -> bool {
         let seen = *self.seen_running.lock().expect("no code panics while it holds this lock");
         let is_running = seen.is_some_and(|seen| seen.elapsed() < MAX_UNRESPONSIVE);
@@ -98,36 +98,37 @@ impl Shared {
     }
 }
 
+/// A recovery plan, or the reason why no recovery is possible.
 type Verdict = Result<RecoveryPlan, Objection>;
 
-/// The values that pass between the thread of `mokv recover`, the start and the first executor.
+/// The values that are exchanged between the thread that handles `mokv recover`, the startup code and the first executor.
 #[derive(Debug, Default)]
 pub(super) struct Handoff {
-    /// The receiver of the next plan, while one is wanted.
+    /// The channel for the next recovery plan. It is set only while a request for a plan is pending.
     waiter: Mutex<Option<mpsc::Sender<Verdict>>>,
-    /// The order for which this process drains.
+    /// The recovery that `mokv recover` has ordered. The process drains, and restarts to execute it.
     pub(super) order: OnceLock<RecoveryOrder>,
-    /// The command waits for the result of the order with which this process has started.
+    /// True once `mokv recover` has reconnected after the restart, and waits for the result of its order.
     pub(super) is_awaited: AtomicBool,
-    /// That result.
+    /// The result of the recovery: the revision at which the new cluster begins, or the reason why it was not executed.
     pub(super) outcome: OnceLock<Result<Revision, String>>,
 }
 
 impl Handoff {
-    /// Asks the first executor for a plan.
+    /// Asks the first executor for a recovery plan, and returns the channel on which it will arrive.
     pub(super) fn request_plan(&self) -> mpsc::Receiver<Verdict> {
         let (sender, receiver) = mpsc::channel();
         *self.waiter.lock().expect("a panic ends the process") = Some(sender);
         receiver
     }
 
-    /// Calls `plan` if a command waits for that, and passes its verdict on.
+    /// Calls `plan` if a plan was requested, and sends its result to the requester. If `plan` returns `None`, the request stays pending.
     pub(super) fn poll(&self, plan: impl FnOnce() -> Option<Verdict>) {
         let mut waiter = self.waiter.lock().expect("a panic ends the process");
         if let Some(sender) = &*waiter
             && let Some(verdict) = plan()
         {
-            // The command may have given up.
+            // The receiver is gone if the request has timed out.
             let _ = sender.send(verdict);
             *waiter = None;
         }

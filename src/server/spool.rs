@@ -1,7 +1,6 @@
-//! Holds lines for a thread that writes them.
+//! A bounded queue of log lines, between the code that logs and the thread that writes the lines.
 //!
-//! The destination may be closed, full, slow or stuck. None of that may end or delay the server, so the
-//! queue is bounded. Lines that do not fit or cannot be written are dropped and counted.
+//! The destination may be closed, full, slow or stuck. None of that may stop or delay the server, so lines that do not fit in the queue or cannot be written are dropped and counted.
 
 use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,12 +11,12 @@ use std::time::Duration;
 use nix::sys::signal::{SigSet, Signal};
 use rustix::io::Errno;
 
-/// The longest wait for the destination when the process ends.
+/// How long an exiting process waits for its queued lines to be written.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(250);
 /// The pause before a non-blocking destination that was full is tried again.
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
-/// The lines for one destination. Each includes its line break.
+/// The queued lines for one destination. Each line includes its line break.
 pub(super) struct Spool {
     max_bytes: usize,
     queue: Mutex<Queue>,
@@ -27,7 +26,7 @@ pub(super) struct Spool {
 
 struct Queue {
     lines: Vec<Vec<u8>>,
-    /// Includes the lines that are being written.
+    /// The size of the queued lines, plus those that the writer has taken but not yet written.
     unwritten_bytes: usize,
 }
 
@@ -37,13 +36,13 @@ impl Spool {
         Spool { max_bytes, queue, changed: Condvar::new(), dropped_lines: AtomicU64::new(0) }
     }
 
-    /// Queues a line, or drops it.
+    /// Queues a line. If the queue is full, drops the line and counts it.
     pub(super) fn push(&self, line: Vec<u8>) {
         let mut queue = self.queue();
         if queue.unwritten_bytes + line.len() > self.max_bytes {
             return self.count_dropped(1);
         }
-        // Otherwise the thread is busy, and looks again.
+        // Wake the writer only if it is idle. A busy writer checks the queue again after its current write.
         if queue.unwritten_bytes == 0 {
             self.changed.notify_all();
         }
@@ -61,7 +60,7 @@ impl Spool {
         std::mem::take(&mut self.queue().lines)
     }
 
-    /// Notes that taken lines of this size are written or lost.
+    /// Frees the queue capacity of taken lines with a total size of `bytes`, after they were written or dropped.
     pub(super) fn release(&self, bytes: usize) {
         self.queue().unwritten_bytes -= bytes;
         self.changed.notify_all();
@@ -92,16 +91,14 @@ impl Spool {
 /// Starts the thread that writes a spool.
 pub(super) fn spawn(name: &str, write: impl FnOnce() + Send + 'static) -> std::io::Result<()> {
     let run = move || {
-        // A write past the file size limit would end the process, and one from the background of a
-        // terminal could stop it.
+        // Block two signals on this thread. A write past the file size limit would kill the process (SIGXFSZ), and a write to the terminal from a background job could suspend it (SIGTTOU).
         let _ = SigSet::from_iter([Signal::SIGXFSZ, Signal::SIGTTOU]).thread_block();
         write();
     };
     thread::Builder::new().name(name.to_owned()).spawn(run).map(drop)
 }
 
-/// Writes `bytes`, and removes the written part from them. Takes no lock, which a stuck write would hold
-/// for ever.
+/// Writes `bytes` to `out`, and advances `bytes` past the written part. Writes to the descriptor directly, because a stuck write would hold the lock of `Stderr` forever.
 pub(super) fn write_all(out: impl AsFd, bytes: &mut &[u8]) -> Result<(), Errno> {
     while !bytes.is_empty() {
         match rustix::io::write(&out, bytes) {

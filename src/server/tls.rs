@@ -1,4 +1,4 @@
-//! Watches the certificates of both sides. The log, metrics, `status` and `doctor` share its findings.
+//! Reloads the TLS certificates for clients and peers when their files change, and derives the warnings about them that the log, the metrics, `status` and `doctor` show.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -13,20 +13,19 @@ use crate::types::CertificateWarnings;
 
 /// The interval at which the files are read again.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
-/// The failed rounds in a row after which the files count as unusable. A certificate and its key are
-/// often replaced one after the other, so a single failure is normal.
+/// The number of consecutive failed reloads after which the files count as unusable. A certificate and its key are often replaced one after the other, so a single failure is normal.
 const LASTING_ROUNDS: u32 = 3;
 /// The interval at which the log repeats unchanged warnings.
 const WARNING_INTERVAL: Duration = Duration::from_hours(1);
 
-/// The TLS of each side. `None` is plaintext.
+/// The TLS contexts for clients and for peers. `None` means plaintext.
 #[derive(Clone)]
 pub(super) struct Sides {
     pub(super) clients: Option<Arc<Tls>>,
     pub(super) peers: Option<Arc<Tls>>,
-    /// The certificate for clients should be valid for one of these hosts, if there are any.
+    /// The advertised client hosts. A warning is logged if the certificate for clients is valid for none of them.
     hosts: Vec<String>,
-    /// The verdict of the [`Reloader`].
+    /// True if the [`Reloader`] has found that the server could not restart with the current files.
     has_unusable_files: Arc<AtomicBool>,
 }
 
@@ -70,7 +69,7 @@ impl Sides {
         })
     }
 
-    /// Starts the thread that reads changed files, and logs the warnings.
+    /// Starts the thread that reloads changed files and logs the warnings. Does nothing without TLS.
     pub(super) fn watch(&self) -> std::io::Result<()> {
         if self.all().next().is_none() {
             return Ok(());
@@ -80,21 +79,22 @@ impl Sides {
         thread::Builder::new().name("mokv-tls".to_owned()).spawn(|| reloader.run()).map(drop)
     }
 
-    /// Returns why peers would refuse the certificate in use, unless the server has made it.
+    /// Returns why peers would reject the peer certificate in use, or `None` if they would accept it or it is self-signed.
     fn refusal_by_peers(&self) -> Option<String> {
         self.peers.as_ref().filter(|tls| !tls.is_self_signed())?.refusal_by_peers(None)
     }
 }
 
-/// Reads the files again, and finds out whether the server could start with them.
+/// Periodically reloads the certificate and key files, and checks whether the server could restart with them.
 struct Reloader {
     sides: Sides,
-    /// The server has started with a certificate that peers refuse, as a sole member may.
+    /// True if the server has started with a certificate that peers would reject, which a single member may do. Such a certificate then does not count as a problem.
     tolerates_refusal: bool,
-    /// The last error of a reload, which is logged once.
+    /// The error of the last reload, kept so that the same error is logged only once.
     error: Option<String>,
-    /// The reason why a start would fail, and the rounds in a row that have found one.
+    /// The reason why a restart with the current files would fail.
     problem: Option<String>,
+    /// The number of consecutive reloads that have found a `problem`.
     failed_rounds: u32,
 }
 
@@ -131,10 +131,10 @@ impl Reloader {
         }
         self.error = error;
 
-        // Deleting a self-signed certificate is the way to renew it at the next start.
+        // Ignore errors for a self-signed certificate, because deleting its file is the way to renew it at the next start.
         let mut given = self.sides.all().zip(results).filter(|(side, _)| !side.is_self_signed());
         self.problem = given.find_map(|(_, result)| result.err());
-        // Under etcd's flags, a reload takes a certificate that a start refuses.
+        // With etcd's flags, a reload accepts a certificate that a start would reject, so check for that separately.
         if self.problem.is_none() && !self.tolerates_refusal {
             self.problem = self.sides.refusal_by_peers();
         }

@@ -1,4 +1,4 @@
-//! Passes a backup to the code that writes a restored member.
+//! Restores a backup into a data directory: locks the directory, runs `startup::restore`, and sets the owner of the new files.
 
 use std::fs;
 use std::path::PathBuf;
@@ -12,12 +12,10 @@ use crate::server::host::machine::random_u64;
 use crate::server::settings::Settings;
 use crate::storage::Identity;
 
-/// Restores a backup in an empty data directory. The servers that are restored from one backup form one
-/// cluster, which others can join.
+/// Restores a backup into an empty data directory. All servers that are restored from the same backup form one cluster, which other servers can join.
 ///
 /// # Errors
-/// When the data directory has data or cannot be written, or the target cannot hold the backup.
-/// Then nothing is left of the attempt.
+/// When the data directory has data or cannot be written, or the backup exceeds the limits of `target`. A failed restore leaves no files behind.
 pub fn restore(
     settings: &Settings,
     backup: backup::Backup,
@@ -27,24 +25,28 @@ pub fn restore(
     let dir = &std::path::absolute(&settings.data_dir)?;
     let mut files = StdFiles::new(settings);
     let backup = source::select(backup, target, progress)?;
+
+    // Record what exists before the restore, to clean up after a failure and to set the owner of the new files.
     let new_dirs: Vec<_> = dir.ancestors().take_while(|dir| !dir.exists()).collect();
-    // The path of the guard includes the data directory and its parents.
+    // The restore may also create the guard file that keeps etcd from starting, and any directory above it.
     let guard = dir.join(GUARD);
     let missing: Vec<_> = guard.ancestors().take_while(|path| !path.exists()).collect();
     let owner = dir.ancestors().find_map(|dir| dir.metadata().ok());
     let home = find_home(&files, Home::Top).map_err(cannot_open)?;
     let path = files.path(home.dir());
     let before = files.list(home.dir()).unwrap_or_default();
+
     let _lock = data_dir::lock(&settings.data_dir, &path)?;
     let restored =
         startup::restore(&mut files, &settings.effective().intent(), backup, random_u64());
     if restored.is_err() && !before.iter().any(|name| name == LOCK_FILE) {
-        // The first error names the cause.
+        // Errors of the cleanup are ignored, because the restore's error is the one to report.
         let _ = fs::remove_file(path.join(LOCK_FILE));
         new_dirs.iter().for_each(|dir| _ = fs::remove_dir(dir));
     }
     let (identity, _) = restored?;
-    // Root gives the files to the owner of the directory around them, who is the server's user.
+
+    // If root runs the restore, the new files get the owner of the enclosing directory, so that the server's user can open them.
     if let Some(owner) = owner {
         let is_new =
             |name: &String| !before.contains(name) || name == LOCK_FILE || startup::is_own(name);

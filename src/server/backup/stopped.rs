@@ -1,4 +1,4 @@
-//! Makes a backup from the data directory of a stopped server, which it only reads.
+//! Makes a backup from the data directory of a stopped server, without changing that directory.
 
 use std::io::Write;
 use std::path::Path;
@@ -15,11 +15,10 @@ use crate::server::host::memory;
 use crate::storage::{self, FileName, Finding, SEGMENT_BYTES, Storage, read_intact_parts};
 use crate::types::{ClusterId, Entry, Index, Term};
 
-/// Writes the store of a stopped server to `out`: its newest snapshot, with all entries of its log.
-/// The last ones may not have been acknowledged. Returns the index and term of the last one, if there is any.
+/// Writes the store of a stopped server to `out`: its newest snapshot, with all entries of its log applied. The last entries may never have been acknowledged to a client. Returns the index and term of the last entry, if there is one.
 ///
 /// # Errors
-/// When a server runs in the data directory, or its data is damaged.
+/// When a server runs in the data directory, or its data is corrupt.
 pub fn copy_stopped(dir: &Path, out: &mut impl Write) -> Result<Option<(Index, Term)>, ServeError> {
     let _lock = data_dir::lock_to_read(dir)?;
     let disk = StdDisk::new(&data_dir::home_of(dir));
@@ -35,8 +34,7 @@ pub fn copy_stopped(dir: &Path, out: &mut impl Write) -> Result<Option<(Index, T
     Ok(found.last())
 }
 
-/// Writes the last state before any damage to `out`, or with `skips_damage` all intact data.
-/// `report` gets the damage, and what is missing.
+/// Makes a backup from a corrupt data directory. Writes the last state before the first corruption to `out`, or all intact data if `skips_damage` is set. Calls `report` for each corruption and each loss of data.
 ///
 /// # Errors
 /// When a server runs in the data directory, or nothing can be saved.
@@ -53,6 +51,7 @@ pub fn salvage(
     if found.last() == Index(0) {
         return Err("found no state to save".into());
     }
+
     let entries = detach(found.entries);
     let mut state = Salvaged::new(found.cluster.unwrap_or(ClusterId(0)), random_u64());
     if found.snapshot.index > Index(0) {
@@ -63,6 +62,7 @@ pub fn salvage(
             return Err(format!("two reads of {file} differ; copy it to a healthy disk").into());
         }
     }
+
     entries.into_iter().try_for_each(|entry| state.apply(&entry))?;
 
     let (state, findings) = state.finish();
@@ -74,7 +74,7 @@ fn write(mut state: Rebuilt, out: &mut impl Write) -> Result<(), ServeError> {
     Ok(backup::save(&mut state.store, state.cluster, state.meta, Kind::Mokv, out)?)
 }
 
-/// Copies recovered entries, which would keep whole segments in memory.
+/// Copies each entry into its own allocation. The recovered entries point into the buffers of whole log segments, and would keep those in memory.
 fn detach(entries: Vec<Entry>) -> Vec<Entry> {
     let copy = |entry: Entry| Entry::from_copy(Bytes::copy_from_slice(entry.record()));
     let entries = entries.into_iter().map(copy).collect();

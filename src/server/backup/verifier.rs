@@ -1,4 +1,4 @@
-//! Verifies a backup while it is written. A stream cannot be read again, and a large file takes long.
+//! Verifies a backup while it is being written, because a stream cannot be read back, and rereading a large file is slow.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -10,25 +10,26 @@ use crate::server::disk::write_behind;
 use crate::server::error::ServeError;
 use crate::storage::BLOCK_BYTES;
 
-/// Passes the bytes of a backup on, and verifies them.
+/// A writer that forwards the bytes of a backup to `out`, and verifies them on the way.
 pub struct Verifier<'a, W> {
     out: W,
-    /// The file that `out` writes, if it is no stream.
+    /// The file behind `out`, or `None` if `out` is a stream such as stdout.
     file: Option<&'a NamedTempFile>,
     len_bytes: u64,
     check: Check,
 }
 
 enum Check {
-    /// The first bytes, until they show the format.
+    /// Buffers the first bytes until there are enough to detect the format.
     Front(Vec<u8>),
+    /// Decodes a backup in mökv's own format as it arrives.
     Native(Box<native::Decoder>),
-    /// A database of etcd cannot be verified in order, so a stream needs a copy.
+    /// An etcd database needs random access, so it is verified at the end. For a stream, this holds a temporary copy.
     Etcd(Option<NamedTempFile>),
 }
 
 impl<'a> Verifier<'a, &'a File> {
-    /// Begins a backup that goes to a new file.
+    /// Creates a verifier for a backup that is written to the new `file`.
     #[must_use]
     pub fn of_file(file: &'a NamedTempFile) -> Self {
         Verifier { file: Some(file), ..Verifier::new(file.as_file()) }
@@ -36,7 +37,7 @@ impl<'a> Verifier<'a, &'a File> {
 }
 
 impl<W: Write> Verifier<'_, W> {
-    /// Begins a backup that goes to `out`.
+    /// Creates a verifier for a backup that is written to the stream `out`.
     pub fn new(out: W) -> Self {
         Verifier { out, file: None, len_bytes: 0, check: Check::Front(Vec::new()) }
     }
@@ -66,7 +67,7 @@ impl<W: Write> Verifier<'_, W> {
         Ok(())
     }
 
-    /// Flushes the stream, and returns what the backup contains, and warnings about it.
+    /// Flushes the output and completes the verification. Returns a summary of the backup, and any warnings about it.
     ///
     /// # Errors
     /// When the backup is incomplete, or the stream fails.

@@ -1,4 +1,4 @@
-//! Tells other servers that this one is being forced, while it writes and loads its data.
+//! Answers other servers on the peer port while this server writes and loads its data for a forced recovery. The reply reports that the recovery is in progress here.
 
 use std::io;
 use std::rc::Rc;
@@ -11,7 +11,7 @@ use crate::rpc::peer::{PeerConfig, PeerError, PeerEvents, PeerTransport};
 use crate::runtime::{self, Io};
 use crate::types::StateRequest;
 
-/// A thread that serves the peer port. Dropping it frees the port.
+/// The handle of a thread that answers discovery requests on the peer port during a forced recovery. Dropping it stops the thread and frees the port.
 pub(in crate::server) struct Announcer(Option<(oneshot::Sender<()>, JoinHandle<()>)>);
 
 struct Announcement(Bytes);
@@ -39,7 +39,7 @@ impl Drop for Announcer {
     fn drop(&mut self) {
         if let Some((stop, thread)) = self.0.take() {
             drop(stop);
-            // A panic ends the process.
+            // The result is ignored, because a panic of the thread ends the whole process.
             let _ = thread.join();
         }
     }

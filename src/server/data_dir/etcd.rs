@@ -1,4 +1,4 @@
-//! Tells what the files of etcd in a data directory are.
+//! Inspects the files that etcd or `etcdutl` has left in a data directory, so that a start can decide whether to import them.
 
 use std::fs::{DirEntry, File};
 use std::io::{self, BufReader, Read};
@@ -15,10 +15,10 @@ use crate::storage::FileName;
 use crate::types::Seat;
 
 pub(super) const LOG: &str = "member/wal";
-/// The most bytes of the log of a restore. It has one small entry for each member.
+/// The maximum number of bytes read from a WAL file when only its beginning is needed. It covers the whole WAL of an `etcdutl` restore, which has one small entry per member.
 const MAX_LOG_BYTES: u64 = 1 << 20;
 
-/// Covers a log, which etcd ends soon after 64 MB.
+/// The maximum number of bytes of a file that are checksummed. It covers a whole WAL file, because etcd starts a new one soon after 64 MB.
 const MAX_CHECKED_BYTES: u64 = 128 << 20;
 
 /// Describes the files of etcd in `dir`, if it has any. `wal_dir` is etcd's `--wal-dir`.
@@ -28,21 +28,26 @@ pub(super) fn inspect(dir: &Path, wal_dir: Option<&Path>) -> io::Result<Option<E
     if !database.exists() && logs.is_empty() {
         return Ok(None);
     }
+
     let data = if database.exists() { last_change(&database)? } else { 0 };
-    // Each start of etcd appends to its last log.
+    // Every start of etcd appends to its last WAL file, so the checksum of that file shows whether etcd has run again.
     let outer = wal_dir.filter(|_| logs.is_empty()).and_then(|dir| self::logs(dir).pop());
     let log = logs.last().or(outer.as_ref()).map(|log| checksum(log)).transpose()?.unwrap_or(0);
     let is_restored = database.exists() && restored_for(dir, wal_dir).is_some();
     let fingerprint = data << 32 | log;
-    // etcd creates an empty database before it meets the guard, or a cluster that refuses an emptied member.
+
+    // etcd creates an empty database even when it then fails to start: at mökv's guard file, or because its cluster rejects a member without data. Such a database is ignored.
     let is_created = database.metadata().is_ok_and(|it| it.len() > 0) || dir.join(GUARD).exists();
     let is_empty = fingerprint == 0 && !is_restored && is_created;
+
+    // Compare modification times to detect whether etcd's files were written after the last start of mökv.
     let [started, marked] =
         [FileName::Identity, FileName::LogEnd].map(|file| modified(dir.join(file.to_string())));
     let logs = logs.into_iter().chain(wal_dir.into_iter().flat_map(self::logs));
     let is_undated = is_restored && marked.is_some() && has_lost_times(dir);
     let is_newer = !is_undated && started.is_some() && logs.filter_map(modified).max() > started;
     let may_be_ignored = is_undated || marked < started;
+
     Ok((!is_empty).then_some(EtcdFiles {
         is_restored,
         fingerprint,
@@ -52,15 +57,14 @@ pub(super) fn inspect(dir: &Path, wal_dir: Option<&Path>) -> io::Result<Option<E
     }))
 }
 
-/// Returns whether `wal_dir` has the log of an etcd with another data directory than `dir`.
+/// Returns whether `wal_dir` has the WAL of an etcd whose data directory is not `dir`.
 pub(super) fn is_foreign_log(dir: &Path, wal_dir: &Path) -> bool {
     let has_database = dir.join("member/snap").read_dir().is_ok_and(|mut it| it.next().is_some());
     let lacks_log = has_database && logs(&dir.join(LOG)).is_empty();
     !lacks_log && !logs(wal_dir).is_empty()
 }
 
-/// Returns whether the files of a server in `dir` were copied without their times. A server changes its files
-/// side by side, whereas a copy finishes each before it creates the next.
+/// Returns whether mökv's files in `dir` were copied without preserving their timestamps. A running server modifies several files over overlapping periods, whereas a copy completes each file before it creates the next.
 fn has_lost_times(dir: &Path) -> bool {
     let span = |entry: io::Result<DirEntry>| {
         let entry = entry.ok()?;
@@ -77,8 +81,7 @@ fn modified(path: PathBuf) -> Option<SystemTime> {
     path.metadata().and_then(|it| it.modified()).ok()
 }
 
-/// Returns a checksum of the newest version in a database, or 0 if it has none. Other pages change
-/// whenever etcd opens it.
+/// Returns a checksum of the newest key version in an etcd database, or 0 if it has no keys. A checksum of the whole file would change whenever etcd opens it.
 fn last_change(path: &Path) -> io::Result<u64> {
     let file = File::open(path).map_err(failed("read", path))?;
     let len_bytes = file.metadata()?.len();
@@ -94,7 +97,7 @@ fn last_change(path: &Path) -> io::Result<u64> {
     }
 }
 
-/// Returns the member id for which `etcdutl` has restored the files, unless an etcd has served them.
+/// Returns the member id for which `etcdutl` has restored the files in `dir`. Returns `None` if they are not from a restore, or if etcd has run on them since.
 pub(super) fn restored_for(dir: &Path, wal_dir: Option<&Path>) -> Option<u64> {
     let [path] = &own_logs(dir, wal_dir)[..] else { return None };
     let mut log = EtcdLog::default();
@@ -102,7 +105,7 @@ pub(super) fn restored_for(dir: &Path, wal_dir: Option<&Path>) -> Option<u64> {
     log.is_restored().then_some(log.member)
 }
 
-/// Returns the member of etcd that has run in `dir`, unless its files are missing or damaged.
+/// Returns the etcd member that has run in `dir`, or `None` if its files are missing or corrupt.
 pub(super) fn member(dir: &Path, wal_dir: Option<&Path>) -> io::Result<Option<EtcdMember>> {
     let mut databases = [DATABASE, OUTDATED_DATABASE].into_iter().map(|name| dir.join(name));
     let Some(database) = databases.find(|path| path.exists()) else { return Ok(None) };
@@ -111,19 +114,23 @@ pub(super) fn member(dir: &Path, wal_dir: Option<&Path>) -> io::Result<Option<Et
         Err(Error::Io(error)) => return Err(failed("read", &database)(error)),
         Err(_) => return Ok(None),
     };
+
+    // For a frozen database, read the WAL from the applied index on, because a later entry may lift the freeze.
     let paths = own_logs(dir, wal_dir);
     let applied = cluster.consistent_index;
     let first = paths
         .iter()
         .rposition(|path| first_index(path).is_some_and(|it| it <= applied.saturating_add(1)));
     let first = first.filter(|_| cluster.is_frozen() && database.ends_with(DATABASE));
-    // Each file begins with the id.
+
+    // Otherwise only the member id is needed, and every WAL file begins with it.
     let mut log = EtcdLog::after(applied);
     let max_bytes = first.map_or(MAX_LOG_BYTES, |_| u64::MAX);
     for path in &paths[first.unwrap_or(paths.len().saturating_sub(1))..] {
         let file = File::open(path).map(|file| BufReader::new(file).take(max_bytes));
         file.and_then(|file| log.read(file)).map_err(failed("read", path))?;
     }
+
     let own = cluster.members.iter().find(|it| it.id == log.member);
     let is_voter = own.is_some_and(|it| !it.is_learner);
     Ok((log.member != 0).then(|| EtcdMember {
@@ -134,18 +141,18 @@ pub(super) fn member(dir: &Path, wal_dir: Option<&Path>) -> io::Result<Option<Et
     }))
 }
 
-/// Returns the index at which a log begins. Its name is `SEQUENCE-INDEX.wal`.
+/// Returns the first Raft index of one of etcd's WAL files, which are named `SEQUENCE-INDEX.wal`.
 fn first_index(log: &Path) -> Option<u64> {
     u64::from_str_radix(log.file_stem()?.to_str()?.split_once('-')?.1, 16).ok()
 }
 
-/// Returns the logs in `dir`, or else those in `wal_dir`.
+/// Returns etcd's WAL files in the data directory `dir` or, if there are none, those in `wal_dir`.
 fn own_logs(dir: &Path, wal_dir: Option<&Path>) -> Vec<PathBuf> {
     let dirs = [dir.join(LOG)].into_iter().chain(wal_dir.map(Path::to_owned));
     dirs.map(|dir| logs(&dir)).find(|logs| !logs.is_empty()).unwrap_or_default()
 }
 
-/// Returns the logs of etcd in a folder, oldest first.
+/// Returns etcd's WAL files in `dir`, oldest first, without mökv's guard file.
 fn logs(dir: &Path) -> Vec<PathBuf> {
     let paths = dir.read_dir().into_iter().flatten().flatten().map(|entry| entry.path());
     let is_log = |path: &PathBuf| path.extension().is_some_and(|it| it == "wal");
@@ -156,7 +163,7 @@ fn logs(dir: &Path) -> Vec<PathBuf> {
     logs
 }
 
-/// Returns a checksum of a file's name and first bytes, up to a run of zeros. It is never 0.
+/// Returns a checksum of a file's name and contents, up to the first chunk that is all zeros (preallocated space). The result is never 0.
 fn checksum(path: &Path) -> io::Result<u64> {
     const PIECE_BYTES: u64 = 64 << 10;
     let mut hasher = crc32fast::Hasher::new();
@@ -171,7 +178,7 @@ fn checksum(path: &Path) -> io::Result<u64> {
     Ok(hasher.finalize().max(1).into())
 }
 
-/// Returns a seat for each member but the one with the id `own`.
+/// Returns a member list entry for each member of the etcd cluster except `own`. The entries are reserved for the servers that will replace these members.
 pub(super) fn reservations(cluster: &StoredCluster, own: u64) -> Vec<Seat> {
     let seat = |StoredMember { id, mut name, peer_urls, is_learner }| {
         name.truncate(name.floor_char_boundary(MAX_NODE_NAME_BYTES));

@@ -1,4 +1,4 @@
-//! Executes the ops of a start with blocking calls.
+//! Implements the file operations of server startup (the `Files` trait) on a real directory, with blocking calls.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -18,15 +18,15 @@ use crate::storage::{BlockWrite, Disk, DiskOp, FileName};
 
 /// The file on which a server holds its lock.
 pub const LOCK_FILE: &str = "LOCK";
-/// Logs and snapshots are read in pieces of at least this size.
+/// Reads of at least this size are of the log or a snapshot, and may log the progress of a slow start.
 const BULK_BYTES: usize = 1 << 20;
 
-/// A data directory.
+/// Blocking access to a data directory, for startup and for commands that work on a stopped server.
 #[derive(Clone, Debug)]
 pub(in crate::server) struct StdFiles {
     dir: PathBuf,
     etcd_wal_dir: Option<PathBuf>,
-    /// The setting that bounds the history of an import.
+    /// The setting `max-memory-bytes`, which limits how much history is imported from etcd.
     max_memory_bytes: usize,
 }
 
@@ -36,7 +36,7 @@ impl StdFiles {
         StdFiles { dir: data_dir, etcd_wal_dir, max_memory_bytes }
     }
 
-    /// Returns the directory of a server whose settings are unknown.
+    /// Creates an accessor for `dir` when the server's settings are unknown.
     pub(in crate::server) fn at(dir: &Path) -> StdFiles {
         StdFiles { dir: dir.to_owned(), etcd_wal_dir: None, max_memory_bytes: 0 }
     }
@@ -45,21 +45,20 @@ impl StdFiles {
         if path.is_empty() { self.dir.clone() } else { self.dir.join(path) }
     }
 
-    /// Takes the access of other users from the member's files, as after a copy. The data directory
-    /// itself may hold files of other programs, and keeps its mode.
+    /// Removes other users' permissions from the member's files, which a copy may have made accessible. The data directory itself keeps its mode, because it may hold files of other programs.
     pub(in crate::server) fn exclude_others(&self) {
         for home in [Home::Top, Home::Member] {
             let names = self.list(home.dir()).unwrap_or_default();
             for name in names.iter().filter(|name| is_own(name) || *name == LOCK_FILE) {
-                // Only the owner of a file may do this. A server that uses it through its group must start.
+                // Only a file's owner may change its mode. The error is ignored, so that a server with access through its group still starts.
                 let _ = private::exclude_others(&self.path(home.dir()).join(name));
             }
         }
     }
 
-    /// Copies the guard into `--wal-dir`, if both exist. etcd then looks for a log nowhere else.
+    /// Copies the guard file, which keeps etcd from starting on a migrated directory, into `--wal-dir`. With that flag, etcd looks for its WAL only there. Does nothing without the flag or the guard file.
     pub(in crate::server) fn guard_wal_dir(&self) -> io::Result<()> {
-        // The etcd that this member was migrated from is the way back.
+        // Leave the WAL of another etcd directory alone: the operator needs that etcd to roll the migration back.
         let own = self.etcd_wal_dir.as_ref().filter(|it| !etcd::is_foreign_log(&self.dir, it));
         let Some(dir) = own.filter(|_| self.path(GUARD).exists()) else { return Ok(()) };
         let path = dir.join(Path::new(GUARD).file_name().expect("the guard has a name"));
@@ -71,7 +70,7 @@ impl StdFiles {
         written.and_then(|()| sync(&path)).and_then(|()| sync(dir)).map_err(failed("write", &path))
     }
 
-    /// Returns whether an error in `member` only shows that etcd ran as another user, beside an import.
+    /// Returns whether `error` only means that the subdirectory `member` belongs to etcd's user. It can be ignored if mökv's own files are at the top of the data directory, where its lock file is.
     fn is_foreign(&self, error: &io::Error) -> bool {
         error.kind() == io::ErrorKind::PermissionDenied && self.dir.join(LOCK_FILE).exists()
     }
@@ -113,6 +112,7 @@ impl Files for StdFiles {
         | FileOp::SyncDir(name)
         | FileOp::Storage(name, _)) = op;
         let path = self.path(name);
+
         let done = match op {
             FileOp::MakeDir(_) => private::dir().create(&path),
             FileOp::Put(_, bytes) => private::create_file(&path)
@@ -123,7 +123,8 @@ impl Files for StdFiles {
             FileOp::SyncDir(_) => sync(&path),
             FileOp::Storage(_, op) => execute_in(&path, op),
         };
-        // A `--wal-dir` that this user can never write must not stop a start; the launch reports it.
+
+        // Syncing etcd's WAL directory makes a new guard file durable, so copy it to `--wal-dir` now. Only a full disk is an error here: a `--wal-dir` that this user can never write must not prevent the start, and is logged later.
         if matches!(op, FileOp::SyncDir(dir) if dir == etcd::LOG)
             && let Err(error) = self.guard_wal_dir()
             && error.kind() == io::ErrorKind::StorageFull
@@ -145,7 +146,7 @@ impl Files for StdFiles {
     }
 
     fn import(&self) -> Result<Backup, BoxedError> {
-        // This may take minutes, and the events of a start come only after its steps.
+        // Log now, because the import may take minutes, and the startup events are logged only after it.
         match etcd::restored_for(&self.dir, self.etcd_wal_dir.as_deref()) {
             Some(_) => tracing::info!("taking over the data that etcdutl has restored"),
             None => tracing::info!("taking over the data of the frozen etcd"),
@@ -154,13 +155,14 @@ impl Files for StdFiles {
     }
 }
 
-/// Returns the folder of `dir` that has a member's files, or else `dir`.
+/// Returns the directory with the member's files in the data directory `dir`: `dir/member/mokv`, or else `dir` itself.
 #[must_use]
 pub fn home_of(dir: &Path) -> PathBuf {
     let files = StdFiles::at(dir);
     files.path(find_home(&files, Home::Top).unwrap_or(Home::Top).dir())
 }
 
+/// Executes a storage op on the files in `dir`, with blocking calls.
 fn execute_in(dir: &Path, op: &DiskOp) -> io::Result<()> {
     let path = |file: &FileName| dir.join(file.to_string());
     let write = |write: &BlockWrite| {
@@ -173,6 +175,7 @@ fn execute_in(dir: &Path, op: &DiskOp) -> io::Result<()> {
         write_behind(&file, write.offset..offset)?;
         file.write_all_at(&vec![0; (write.end() - offset) as usize], offset)
     };
+
     match op {
         DiskOp::Create { file, len_bytes } => {
             let mut file = private::create_file(&path(file))?;

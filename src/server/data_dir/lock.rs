@@ -1,8 +1,6 @@
 //! Keeps a second process out of a data directory.
 //!
-//! A server holds a lock (flock) on the file `LOCK` in its home. The kernel releases the lock however the
-//! process ends. The file contains the process id, for people; only the lock counts. A `LOCK` at the top is
-//! taken too, if there is one: it covers a member that moves from there to `member/mokv`.
+//! A server holds a lock (flock) on the file `LOCK` in its member directory. The kernel releases the lock however the process ends. The file contains the process id, but only for error messages and operators. If the top of the data directory has a `LOCK` too, it is also locked, which protects a member while it moves from there to `member/mokv`.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -14,11 +12,10 @@ use crate::runtime::private;
 use crate::server::disk::remedy;
 use crate::server::retry::retry;
 
-/// The longest wait for the lock. A preflight check holds it for a moment, and the kernel releases
-/// the lock of a killed server only after it has torn down the process.
+/// How long to wait for the lock. It may be held briefly by a preflight check, or by a killed server whose process the kernel is still tearing down.
 const PATIENCE: Duration = Duration::from_millis(500);
 
-/// Locked files, by their folders.
+/// The locks on a data directory: each locked `LOCK` file, with the directory that contains it. Dropping this releases them.
 #[derive(Debug, Default)]
 pub(in crate::server) struct Lock(Vec<(PathBuf, File)>);
 
@@ -45,22 +42,24 @@ impl LockError {
 }
 
 impl Lock {
-    /// Also locks the folder `home` of `dir`, and creates it if it does not exist.
+    /// Also locks the member directory `home` within the data directory `dir`. Creates both if they do not exist.
     pub(in crate::server) fn add(&mut self, dir: &Path, home: &Path) -> Result<(), LockError> {
         if self.0.iter().any(|(held, _)| held == home) {
             return Ok(());
         }
+
         let path = home.join(LOCK_FILE);
         let lock = || -> io::Result<File> {
             private::ensure_dir(dir)?;
             private::dir().recursive(true).create(home)?;
-            // Without truncation: the file may contain the process id of another server.
+            // Do not truncate the file: it may contain the process id of the server that holds the lock.
             let file = private::file().append(true).create(true).open(&path)?;
             retry(PATIENCE, || file.try_lock())?;
-            // A full disk must not keep a member from running. The file is then empty.
+            // Ignore a failed write, so that the member can run on a full disk. The file then has no process id.
             let _ = fs::write(&path, format!("{}\n", std::process::id()));
             Ok(file)
         };
+
         let file = lock().map_err(|error| {
             if error.kind() != ErrorKind::WouldBlock {
                 return LockError::not_writable(&path, &error);
@@ -73,11 +72,12 @@ impl Lock {
                 is_in_use: true,
             }
         })?;
+
         self.0.push((home.to_owned(), file));
         Ok(())
     }
 
-    /// Deletes the lock files, and the folders that have nothing else. That may fail without harm.
+    /// Deletes the lock files, and their directories if these are then empty. Errors are harmless and ignored.
     pub(in crate::server) fn remove(self) {
         for (home, _locked) in self.0 {
             let _ = fs::remove_file(home.join(LOCK_FILE)).and_then(|()| fs::remove_dir(&home));
@@ -94,8 +94,7 @@ pub(in crate::server) fn lock(dir: &Path, home: &Path) -> Result<Lock, LockError
     lock.add(dir, home).map(|()| lock)
 }
 
-/// Locks `dir` without writing to it, because its disk may be full or read-only. A directory without a
-/// lock file has no server.
+/// Takes a shared lock on `dir` without writing to it, because its disk may be full or read-only. If there is no lock file, no server runs there, and nothing is locked.
 pub(in crate::server) fn lock_to_read(dir: &Path) -> Result<Lock, LockError> {
     let home = home_of(dir);
     match File::open(home.join(LOCK_FILE)) {

@@ -1,4 +1,4 @@
-//! Runs `replica::startup` on a real directory and network: before a replica runs, and when it ends.
+//! Manages the data directory before a replica starts and after it ends: locks it, runs the startup logic (`replica::startup`) on real files and sockets, and restarts the process.
 
 mod announcer;
 mod etcd;
@@ -25,7 +25,7 @@ use super::error::{ServeError, cannot_open};
 use super::settings::Settings;
 use crate::replica::startup::{self, DATABASE, Directory, Home, OUTDATED_DATABASE};
 
-/// Names the copies that earlier servers have quarantined, with their sizes, if there are any.
+/// Returns a message that lists the quarantine directories (data that earlier servers have set aside) with their sizes, or `None` if there are none.
 pub(super) fn describe_quarantine(files: &StdFiles, home: Home) -> Option<String> {
     let describe = |(path, bytes): (String, u64)| {
         format!("{} has {} MiB", files.path(&path).display(), bytes.div_ceil(1 << 20))
@@ -34,37 +34,37 @@ pub(super) fn describe_quarantine(files: &StdFiles, home: Home) -> Option<String
     (!copies.is_empty()).then(|| format!("{}; delete what you no longer need", copies.join(", ")))
 }
 
-/// Returns whether `dir` has a file that a server would recover, or may have one that cannot be read.
+/// Returns whether `dir` has data that a server would recover. A directory that cannot be read is assumed to have some.
 #[must_use]
 pub fn has_data(dir: &Path) -> bool {
     Directory::read(&StdFiles::at(dir), Home::Top).map_or(dir.is_dir(), |state| state.has_data)
 }
 
-/// Returns whether a server of `dir` has quarantined its files.
+/// Returns whether a former member has moved its files in `dir` to a quarantine directory.
 #[must_use]
 pub fn was_member(dir: &Path) -> bool {
     Directory::read(&StdFiles::at(dir), Home::Top).is_ok_and(|state| state.is_former_member)
 }
 
-/// Returns whether a forced cluster has fenced the member of `dir`.
+/// Returns whether the member in `dir` is fenced, because a forced recovery has replaced its cluster.
 pub(super) fn is_superseded(dir: &Path) -> bool {
     Directory::read(&StdFiles::at(dir), Home::Top).is_ok_and(|state| state.is_superseded())
 }
 
-/// Returns whether a server with these settings needs no list of members to find its cluster.
+/// Returns whether the data directory already lists the cluster's members, so that the settings need not list them.
 #[must_use]
 pub fn knows_members(settings: &Settings) -> bool {
     let state = Directory::read(&StdFiles::new(settings), Home::Top);
     state.map_or(settings.data_dir.is_dir(), |state| state.knows_members())
 }
 
-/// Returns whether etcd or `etcdutl` has made the data directory.
+/// Returns whether etcd or `etcdutl` has created the data directory.
 #[must_use]
 pub fn is_from_etcd(settings: &Settings) -> bool {
     [DATABASE, OUTDATED_DATABASE].iter().any(|name| settings.data_dir.join(name).exists())
 }
 
-/// Lets a member start again that a forced cluster has stopped. Returns false if `dir` has none.
+/// Removes the fence that a forced recovery has put on the member in `dir`, so that it can start again. Returns false if the member is not fenced.
 ///
 /// # Errors
 /// When `dir` has no member, a server uses it, or it cannot be written.

@@ -1,4 +1,6 @@
-//! Logs that the quota is waived, and keeps across restarts that it is enforced.
+//! Tracks whether the store's size quota is enforced.
+//!
+//! A new quota that the store already exceeds is waived, with a warning, until the store has been within it once. From then on it is enforced, and a marker file records that, so that a restart does not waive it again.
 
 use std::cell::Cell;
 
@@ -9,7 +11,7 @@ use crate::runtime;
 use crate::service::CallId;
 use crate::types::QuotaState;
 
-/// The last state of the quota that was recorded.
+/// The last observed state of the size quota, used to detect changes.
 pub(in crate::server) struct QuotaRecord {
     state: Cell<QuotaState>,
 }
@@ -19,7 +21,7 @@ impl QuotaRecord {
         QuotaRecord { state: Cell::new(state) }
     }
 
-    /// Records a change since the last call.
+    /// Handles a change of the quota's state since the last call: logs that it is waived, or persists that it is enforced.
     pub(in crate::server) fn update(
         &self,
         replica: &Replica<CallId>,
@@ -32,6 +34,7 @@ impl QuotaRecord {
         if self.state.replace(state) == state {
             return;
         }
+
         match state {
             QuotaState::Unknown => {}
             QuotaState::Waived => tracing::warn!(

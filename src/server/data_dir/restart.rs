@@ -1,7 +1,6 @@
-//! Starts a server again in its own process: to heal, to rejoin, to recover, or because its cluster has changed.
+//! Restarts the server within its own process, by `exec`: to heal corrupt data, to rejoin its cluster, to run a forced recovery, or because its cluster has changed.
 //!
-//! So every change of a member has one path, through the start. It needs no supervisor, and keeps no
-//! damaged memory. The reason is passed on in the environment.
+//! All these changes thus go through the normal startup code. The restart needs no supervisor, and discards any corrupt memory. Its reason is passed to the new program in environment variables. Each value begins with the process id, so that any other process that inherits it ignores it.
 
 use std::env;
 use std::os::unix::process::CommandExt;
@@ -16,32 +15,32 @@ use crate::server::{fail_stop, logging};
 use crate::storage::RecoveryError;
 use crate::types::ClusterId;
 
-/// The variable with the process id, the kind and the text of the damage.
+/// The environment variable for a restart to heal. It has the process id, whether the corruption is on disk, and the error message.
 const DAMAGE_ENV: &str = "_MOKV_DAMAGE";
-/// The variable with the process id and the finding.
+/// The environment variable with the process id and a description of the corruption, without advice.
 const FINDING_ENV: &str = "_MOKV_FINDING";
-/// The variable with the process id, the cluster to join again, and a line for each seed.
+/// The environment variable for a restart to rejoin. It has the process id, the cluster id, and a line for each seed.
 const REJOIN_ENV: &str = "_MOKV_REJOIN";
-/// The variable with the process id and a line for each quarantine of that rejoin.
+/// The environment variable with the process id and a line for each quarantine directory to delete once the server has rejoined.
 const QUARANTINES_ENV: &str = "_MOKV_ARCHIVES";
-/// The variable with the process id and the order of `mokv recover`, in JSON.
+/// The environment variable with the process id and the recovery that `mokv recover` has requested, in JSON.
 const RECOVERY_ENV: &str = "_MOKV_RECOVERY";
-/// The variable with the process id and the descriptor of a file, which lists the clients that wait for a first leader.
+/// The environment variable with the process id and a file descriptor. The file lists the client connections that stay open across the restart, while they wait for the first leader.
 const CONNECTIONS_ENV: &str = "_MOKV_CONNECTIONS";
 
-/// Damage that a server has found after its recovery.
+/// Corruption that a running server has detected after its startup checks had passed.
 #[derive(Debug)]
 pub(in crate::server) struct Damage {
-    /// True for a snapshot that does not load or a log that lost its end, and false for a store that differs.
+    /// True if a snapshot does not load or the log has lost its last entries. False if the store differs from that of a majority.
     pub(in crate::server) is_on_disk: bool,
-    /// The damage alone, for a server that heals.
+    /// The description of the corruption without advice, logged if the server heals itself.
     pub(in crate::server) finding: String,
-    /// The finding with any advice, for a server that cannot heal.
+    /// The description with any advice for the operator, logged if the server cannot heal.
     pub(in crate::server) text: String,
 }
 
 impl Damage {
-    /// Describes damage that has no advice of its own.
+    /// Creates a report without advice for the operator.
     pub(in crate::server) fn new(is_on_disk: bool, finding: String) -> Damage {
         Damage { is_on_disk, text: finding.clone(), finding }
     }
@@ -50,7 +49,7 @@ impl Damage {
         Damage { is_on_disk: true, finding: error.without_advice(), text: error.to_string() }
     }
 
-    /// Returns the damage for which this process has started again.
+    /// Returns the corruption that this process has restarted to heal, if that is why it restarted.
     pub(in crate::server) fn inherited() -> Option<Damage> {
         let value = inherited(DAMAGE_ENV)?;
         let (kind, text) = value.split_once(' ')?;
@@ -58,7 +57,7 @@ impl Damage {
         Some(Damage { is_on_disk: kind.parse().ok()?, finding, text: text.to_owned() })
     }
 
-    /// Ends the process without healing.
+    /// Logs this corruption and ends the process, without trying to heal.
     pub(in crate::server) fn stop(&self) -> ! {
         if self.is_on_disk {
             fail_stop::disk_failed(&self.text)
@@ -68,7 +67,7 @@ impl Damage {
     }
 }
 
-/// Returns the cluster that this process has started again to join.
+/// Returns the cluster to join again, if this process has restarted for that.
 pub(in crate::server) fn inherited_rejoin() -> Option<Rejoin> {
     let value = inherited(REJOIN_ENV)?;
     let mut lines = value.lines();
@@ -78,12 +77,12 @@ pub(in crate::server) fn inherited_rejoin() -> Option<Rejoin> {
     Some(Rejoin { cluster, seeds: lines.map(str::to_owned).collect(), quarantines })
 }
 
-/// Returns the order for which this process has started again.
+/// Returns the request of `mokv recover`, if this process has restarted to execute one.
 pub(in crate::server) fn inherited_recovery() -> Option<RecoveryOrder> {
     serde_json::from_str(&inherited(RECOVERY_ENV)?).ok()
 }
 
-/// Returns the connections that this process has held before it started again. Only the first call has them.
+/// Returns the client connections that this process has kept open across its restart. Later calls return none.
 #[allow(unsafe_code, reason = "only a number passes to the new program")]
 pub(in crate::server) fn inherited_connections() -> Vec<Detached> {
     static IS_TAKEN: AtomicBool = AtomicBool::new(false);
@@ -93,20 +92,19 @@ pub(in crate::server) fn inherited_connections() -> Vec<Detached> {
     unsafe { runtime::inherited::inherit(list) }
 }
 
-/// Returns a variable that this process has set before it started again.
+/// Returns the value of an environment variable, but only if this same process has set it before its restart.
 fn inherited(name: &str) -> Option<String> {
     env::var(name).ok()?.strip_prefix(&format!("{} ", process::id())).map(str::to_owned)
 }
 
-/// Replaces this program by a new start of it. To the peers and the disk, that is a crash. Returns only if
-/// that fails.
+/// Restarts the server by `exec`, to heal `damage` if that is passed. For the peers and the disk, this is the same as a crash. Returns only if the `exec` fails.
 pub(in crate::server) fn restart(damage: Option<&Damage>) {
     exec(damage.into_iter().flat_map(|Damage { is_on_disk, finding, text }| {
         [(DAMAGE_ENV, format!("{is_on_disk} {text}")), (FINDING_ENV, finding.clone())]
     }));
 }
 
-/// Does the same for a server that was removed for its silence.
+/// Restarts a server that was removed for being unreachable too long, so that it joins its cluster again. Returns only if the `exec` fails.
 pub(in crate::server) fn restart_to_rejoin(Rejoin { cluster, seeds, quarantines }: &Rejoin) {
     exec([
         (REJOIN_ENV, format!("{}\n{}", cluster.0, seeds.join("\n"))),
@@ -114,7 +112,7 @@ pub(in crate::server) fn restart_to_rejoin(Rejoin { cluster, seeds, quarantines 
     ]);
 }
 
-/// Does the same for `mokv recover`.
+/// Restarts the server to execute the request of `mokv recover`. Returns only if the `exec` fails.
 pub(in crate::server) fn restart_to_recover(order: &RecoveryOrder) {
     exec([(RECOVERY_ENV, serde_json::to_string(order).expect("these are plain values"))]);
 }
@@ -122,11 +120,13 @@ pub(in crate::server) fn restart_to_recover(order: &RecoveryOrder) {
 fn exec(variables: impl IntoIterator<Item = (&'static str, String)>) {
     logging::flush();
     runtime::unpin();
+
     let mut args = env::args_os();
     let name = args.next().unwrap_or_default();
-    // An upgrade may have replaced the file.
+    // Prefer the program's path, but fall back to `/proc/self/exe`: an upgrade may have replaced the file, and the reported path then does not exist.
     let paths = env::current_exe().into_iter().chain([PathBuf::from("/proc/self/exe")]);
     let program = paths.into_iter().find(|path| path.exists());
+
     let own = |text| format!("{} {text}", process::id());
     let mut command = Command::new(program.unwrap_or_else(|| name.clone().into()));
     command
@@ -139,6 +139,7 @@ fn exec(variables: impl IntoIterator<Item = (&'static str, String)>) {
         .env_remove(RECOVERY_ENV)
         .env_remove(CONNECTIONS_ENV)
         .envs(variables.into_iter().map(|(name, text)| (name, own(text))));
+
     let error = runtime::inherited::bequeath(|list| {
         command.envs(list.map(|fd| (CONNECTIONS_ENV, own(fd.to_string())))).exec()
     });

@@ -1,4 +1,4 @@
-//! Reads the data of a restored member: a backup, or the files of etcd in its data directory.
+//! Opens the input of a restore: a backup file, or the database that etcd or `etcdutl` has left in the data directory.
 
 use std::fs::{File, TryLockError};
 use std::path::Path;
@@ -19,12 +19,12 @@ pub(in crate::server) fn open(
     skips_hash: bool,
     progress: &impl Progress,
 ) -> Result<backup::Backup, ServeError> {
-    // Opening a pipe would wait for a writer.
+    // Check the type first, because opening a pipe would block until it has a writer.
     if !path.metadata()?.is_file() {
         return Err(NOT_A_FILE.into());
     }
     let mut file = File::open(path)?;
-    // etcd locks its database, and overwrites its pages while it runs.
+    // A running etcd holds a lock on its database and overwrites its pages, so the file cannot be read consistently.
     if kind_of(&mut file) == Kind::Etcd
         && let Err(TryLockError::WouldBlock) = file.try_lock_shared()
     {
@@ -33,14 +33,14 @@ pub(in crate::server) fn open(
     Ok(backup::Backup::open(file, skips_hash, machine::memory_limit_bytes(0), progress)?)
 }
 
-/// Reads what `etcdutl` has restored in `dir`, or a frozen etcd has left there, for a member with this setting of its memory.
+/// Reads the database that `etcdutl` has restored in `dir`, or that a frozen etcd has left there. `max_memory_bytes` is the member's setting, and limits how much history is kept.
 pub(super) fn import(
     dir: &Path,
     wal_dir: Option<&Path>,
     max_memory_bytes: usize,
 ) -> Result<Backup, ServeError> {
     let path = dir.join(DATABASE);
-    // The lock of this file keeps etcd from starting.
+    // `open` locks the database, which keeps etcd from starting during the import.
     let verified = open(&path, true, &log_progress)?;
     let cluster = StoredCluster::read(File::open(&path)?)?;
     if cluster.members.len() > MAX_MEMBERS {
@@ -48,10 +48,11 @@ pub(super) fn import(
             format!("it names more than {MAX_MEMBERS} members; restore it for fewer").into()
         );
     }
+
     let memory_bytes = machine::memory_limit_bytes(max_memory_bytes);
     let mut target = Target { memory_bytes, ..Target::unlimited(Kind::Mokv) };
     let (own, etcd_id, origin) = if let Some(own) = etcd::restored_for(dir, wal_dir) {
-        // The members share their origin even if only some of their clocks raise the revision.
+        // Compute the origin before setting the bump. All members must get the same origin, even if only some of their clocks are far enough ahead to raise the revision.
         let origin = verified.origin(&target);
         target.bump = verified.bump_after_etcdutl(machine::unix_ms());
         (own, 0, origin)
@@ -60,6 +61,7 @@ pub(super) fn import(
         let own = frozen.ok_or(backup::Error::Changed)?.id;
         (own, own, verified.frozen_origin(&cluster))
     };
+
     let listed = cluster.voters();
     let others = etcd::reservations(&cluster, own);
     Ok(Backup { origin, listed, others, etcd_id, ..select(verified, &target, log_progress)? })
@@ -71,7 +73,7 @@ fn log_progress(stage: &'static str, bytes: u64, total_bytes: u64) {
     }
 }
 
-/// Returns the parts of `backup` that `target` keeps.
+/// Converts a verified `backup` into the input of a restore, with only the parts that `target` keeps.
 pub(in crate::server) fn select(
     backup: backup::Backup,
     target: &Target,

@@ -1,4 +1,4 @@
-//! Drives a start: logs its events, and carries its questions to other servers.
+//! Drives the startup state machine until the replica can run: executes its file operations, sends its requests to other servers, and logs its events.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -20,10 +20,10 @@ use crate::server::readiness::TimeoutExtension;
 use crate::server::settings::Settings;
 use crate::server::shared::{Phase, Shared};
 
-/// The longest wait for the addresses of the others.
+/// The timeout for resolving the names of the seeds and the other members.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The outcome of a start after which no replica runs. It is no `Error`, so that `?` cannot box it.
+/// The reason why a start has ended without a replica. It deliberately does not implement `Error`, so that `?` cannot box it and every caller must handle each case.
 #[derive(Debug)]
 pub(in crate::server) enum NotStarted {
     /// A signal has ended the start.
@@ -40,8 +40,7 @@ impl NotStarted {
     }
 }
 
-/// Blocks until the replica can run. Opens the peer port meanwhile, if other servers must be asked.
-/// After a force, the announcer keeps that port.
+/// Blocks until the replica can run. Opens the peer port in the meantime if the start has to query other servers. After a forced recovery, the returned announcer still holds that port.
 pub(in crate::server) fn start(
     startup: Startup,
     settings: &Settings,
@@ -53,7 +52,9 @@ pub(in crate::server) fn start(
     let starting =
         Rc::new(Starting { startup: RefCell::new(startup), hosts, began: Instant::now() });
     let mut files = StdFiles::new(settings);
+
     loop {
+        // Once a forced recovery is decided, the next step may take minutes. A thread answers the peers meanwhile.
         let announcement = starting.startup.borrow().announcement();
         let announcer = announcement.map(|it| Announcer::start(peers.clone(), it));
         let announcer = announcer.transpose().map_err(NotStarted::failed)?;
@@ -61,6 +62,8 @@ pub(in crate::server) fn start(
             return Ok((launch, announcer));
         }
         drop(announcer);
+
+        // The start needs replies from other servers to continue.
         peers.tls.iter().for_each(|tls| tls.set_members(starting.startup.borrow().names()));
         let launch = runtime::block_on(Io::Epoll, async {
             let transport = PeerTransport::start(peers.clone(), Rc::clone(&starting) as _)
@@ -76,7 +79,7 @@ pub(in crate::server) fn start(
     }
 }
 
-/// Passes the events of the transport to a start.
+/// Wraps the startup state machine, and passes the events of the peer transport to it.
 struct Starting {
     startup: RefCell<Startup>,
     hosts: Rc<Hosts>,
@@ -84,6 +87,7 @@ struct Starting {
 }
 
 impl Starting {
+    /// Advances the start as far as it can go without other servers, and logs its events. Returns the replica's initial state once the start is complete.
     fn advance(&self, files: &mut StdFiles) -> Result<Option<Launch>, NotStarted> {
         let _extension = TimeoutExtension::begin(Duration::ZERO);
         let mut startup = self.startup.borrow_mut();
@@ -92,7 +96,7 @@ impl Starting {
         launch.map_err(NotStarted::Refused)
     }
 
-    /// Asks the others until the replica can run, or a force is decided.
+    /// Polls the other servers until the replica can run. Returns `None` if a forced recovery is decided before that.
     async fn ask(
         &self,
         files: &mut StdFiles,
@@ -103,8 +107,9 @@ impl Starting {
         let mut found = Seeds::pending();
         let mut unresolved = BTreeSet::new();
         while !shared.has_reached(Phase::Draining) {
-            // A liveness probe must not end the wait.
+            // Report the server as alive, or a failing liveness probe would kill it while it waits.
             shared.note_running();
+
             let mut names =
                 [settings.member.start_join_addrs.clone(), self.startup.borrow().names()].concat();
             names.retain(|name| *name != settings.bind_addr);
@@ -113,9 +118,11 @@ impl Starting {
             if let Some(result) = wait::within(LOOKUP_TIMEOUT, lookup).await.flatten() {
                 (found, unresolved) = result;
             }
+
             let requests = self.startup.borrow_mut().requests(&found, self.now_ms());
             requests.into_iter().for_each(|(to, bytes)| transport.push_pull(to, bytes));
             Timer::new(Duration::from_millis(Startup::INTERVAL_MS)).await;
+
             let launch = self.advance(files)?;
             if launch.is_some() || self.startup.borrow().announcement().is_some() {
                 return Ok(launch);

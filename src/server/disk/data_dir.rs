@@ -1,7 +1,6 @@
 //! Executes [`DiskOp`]s on an executor.
 //!
-//! Writes to a deleted file would succeed. So a server checks twice a second that its files still
-//! exist, and stops if one is gone.
+//! Writes to a deleted file succeed, although a restart would not find the data. The server therefore checks twice per second that its files still exist, and stops if one is gone.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,38 +23,36 @@ use crate::replica::DiskUse;
 use crate::runtime;
 use crate::storage::{BlockWrite, Disk, DiskOp, FileName};
 
-/// The most files that are kept open. The least used one is closed first, and reopened when needed.
+/// The maximum number of files that are kept open. The least used one is closed first, and reopened when needed.
 const MAX_OPEN_FILES: usize = 32;
 
 /// The size of the chunks in which a removed file is freed. On a filesystem that is mounted with
 /// `discard`, other writes wait while a chunk is freed.
 const FREE_CHUNK_BYTES: u64 = 4 << 20;
-/// The pause after each chunk, as a multiple of the time to free it.
+/// The pause after freeing each chunk, as a multiple of the time that freeing it took.
 const FREE_PAUSE_FACTOR: u32 = 4;
-/// The longest such pause. It is short because the space may be needed.
+/// The maximum pause after freeing a chunk. It is short because the space may be needed soon.
 const MAX_FREE_PAUSE: Duration = Duration::from_millis(50);
 
-/// The least size of one write of zeros. Under a light load, an append waits behind no more than this. The
-/// window of writes takes such a wait for a slow flush, and widens. So it must be short even on a very slow disk.
+/// The minimum size of one write of zeros when a new file is preallocated. Under light load, a log append waits behind at most this much. That wait must be short even on a very slow disk, or the log's write window mistakes it for a slow flush and widens.
 const MIN_ZEROS_BYTES: u64 = 64 << 10;
-/// The largest one.
+/// The maximum size of one write of zeros when a new file is preallocated.
 const MAX_ZEROS_BYTES: u64 = 4 << 20;
 
-/// The free space from which a lack of inodes is a cause of its own. XFS and ZFS make inodes from free space,
-/// so they report none when they are full.
+/// A lack of inodes is reported only if at least this much space is free. XFS and ZFS allocate inodes from free space, so they also report no free inodes when the disk is simply full.
 const MIN_BYTES_BESIDE_INODES: u64 = 1 << 20;
 
-/// The advice for a filesystem that is short of inodes. Deleting keys frees none.
+/// The advice for a filesystem that has run out of inodes. Deleting keys would not help, because it frees none.
 pub(crate) const FREE_INODES: &str =
     "to free inodes (`df -i`), delete files of other programs there, or enlarge the volume";
 
-/// The data directory of one server. Only one executor writes it.
+/// Asynchronous access to a server's data directory. Only one executor writes to it.
 pub(crate) struct DataDir {
     dir: PathBuf,
-    /// The files that a restart needs, except those that an op is changing.
+    /// The files that a restart needs, whose existence is checked periodically. A file is left out while an op renames or removes it.
     needed: RefCell<BTreeSet<FileName>>,
     open: RefCell<BTreeMap<FileName, Rc<runtime::File>>>,
-    /// The size of the files, unless an op has ended since they were measured.
+    /// The cached total size of the files. It is reset to `None` when an op completes, and measured again later.
     data_bytes: Cell<Option<u64>>,
     /// The bytes of all durable writes so far. Nearly all of them are appends to the log.
     logged_bytes: Cell<u64>,
@@ -77,15 +74,16 @@ impl DataDir {
         Ok(DataDir { dir: dir.to_owned(), needed, open, data_bytes, logged_bytes, removed })
     }
 
-    /// Checks that a restart would find the files that this server has written, and measures the
-    /// use of the disk.
+    /// Checks that the files that a restart needs still exist, and measures the disk usage.
     ///
     /// # Errors
-    /// When another program has deleted, emptied, moved or replaced one.
+    /// When another program has deleted, emptied, moved or replaced one of these files.
     pub(crate) async fn inspect(&self) -> io::Result<DiskUse> {
         let expected = |file: &FileName| (*file, self.path(*file), self.id(*file));
         let files: Vec<_> = self.needed.borrow().iter().map(expected).collect();
         let dir = self.dir.clone();
+
+        // `Some(0)` is a placeholder. An op that completes during the measurement resets it to `None`, and the result is then not cached.
         let known_bytes = self.data_bytes.replace(Some(0));
         let look = move || {
             let data_bytes = known_bytes.unwrap_or_else(|| data_bytes(&dir));
@@ -96,8 +94,9 @@ impl DataDir {
         };
         let (used, gone) = runtime::unblock(look).await;
         self.data_bytes.update(|unchanged| unchanged.and(Some(used.data_bytes)));
+
         let Some((file, path, id)) = gone else { return Ok(used) };
-        // An op may have changed the file meanwhile. None can during this second look.
+        // An op may have changed the file during the check, so check again. This second check does not yield, so no op can interfere.
         if !self.needed.borrow().contains(&file) || id != self.id(file) || !is_gone(&path, id) {
             return Ok(used);
         }
@@ -105,7 +104,7 @@ impl DataDir {
         Err(io::Error::other(format!("{path} was deleted, moved or replaced while the server ran")))
     }
 
-    /// Executes `op`. Several ops may be in flight at once, as `storage` says.
+    /// Executes `op`. Several ops may be in flight at once, within the ordering rules of the `storage` module.
     ///
     /// The caller must not drop the future before it ends: a write could remain in flight.
     ///
@@ -142,7 +141,7 @@ impl DataDir {
         len_bytes: usize,
     ) -> io::Result<Bytes> {
         let open = match self.opened(file).await {
-            // A snapshot may be read-only.
+            // A snapshot file may be read-only, and `opened` requests write access.
             Err(error) if is_refusal(&error) => {
                 return self.read_once(file, offset, len_bytes).await;
             }
@@ -152,7 +151,7 @@ impl DataDir {
         read.map_err(classify_read).map_err(failed("read", &self.path(file)))
     }
 
-    /// Does the same without keeping the file open, because an op may rename or replace it.
+    /// Reads like [`read_at`](Self::read_at), but does not keep the file open. Used for files that an op may rename or replace.
     ///
     /// # Errors
     /// When the file does not exist or cannot be read.
@@ -167,7 +166,7 @@ impl DataDir {
         read.map_err(classify_read).map_err(failed("read", &path))
     }
 
-    /// Reads the log for this server's store, through the page cache: that still has what the start has verified.
+    /// Reads a part of the log that this server is about to apply. Uses the page cache, which still has the data from the verification at startup.
     ///
     /// # Errors
     /// When the file does not exist or cannot be read.
@@ -182,7 +181,7 @@ impl DataDir {
         runtime::unblock(load).await.map(Bytes::from)
     }
 
-    /// Removes directories of files. Their blocks are freed in the background.
+    /// Removes `dirs` with their files. The blocks of the files are freed in the background.
     ///
     /// # Errors
     /// When a file or a directory cannot be removed.
@@ -202,23 +201,26 @@ impl DataDir {
 
     async fn create(&self, file: FileName, len_bytes: u64) -> io::Result<()> {
         let path = self.path(file);
-        // Checked first: filling the disk could prevent a snapshot, which would free space.
+        // Check the free space first. Filling the disk could prevent the next snapshot, which is what would free space.
         if free_bytes(&self.dir).is_some_and(|free_bytes| free_bytes < len_bytes) {
             return Err(failed("create", &path)(io::ErrorKind::StorageFull.into()));
         }
+
         self.forget(&[file]);
         let open = async || runtime::File::open(&path, OFlags::CREATE | OFlags::TRUNC).await;
         let made = match open().await {
-            // An earlier file of this name may be another user's, or a link that leads nowhere.
+            // An existing file of this name may belong to another user, or be a dangling symlink. Remove it, and retry.
             Err(error) if is_unusable(&error) && self.remove(file).await.is_ok() => open().await,
             made => made,
         };
         let made = made.map_err(failed("create", &path))?;
+
         if let Err(error) = self.zero(&made, len_bytes).await {
             drop(made);
             self.remove(file).await?;
             return Err(failed("fill", &path)(error));
         }
+
         self.remember(file);
         if !is_durable(&file) {
             self.keep_open(file, Rc::new(made));
@@ -228,9 +230,7 @@ impl DataDir {
 
     /// Writes zeros from the start of the file to `len_bytes`.
     ///
-    /// A saturated disk is shared in proportion to the bytes in flight. With small writes of zeros, a busy log would
-    /// reach the end of its segment before the next one is ready, and all writes would stop until it is. So each write
-    /// is twice as large as what the log has written since the last one. Before the first segment, no append can wait.
+    /// The writes adapt to the load, because a saturated disk is shared in proportion to the bytes in flight. With small writes of zeros, a busy log would fill its segment before the next one is ready, and all client writes would stall. Each write is therefore twice as large as what the log has written since the previous one. Before the first segment exists, no append can be delayed, so the maximum size is used.
     async fn zero(&self, file: &runtime::File, len_bytes: u64) -> io::Result<()> {
         let has_log = self.needed.borrow().iter().any(|it| matches!(it, FileName::Segment(_)));
         let least_bytes = if has_log { MIN_ZEROS_BYTES } else { MAX_ZEROS_BYTES };
@@ -275,7 +275,7 @@ impl DataDir {
         let unlink = {
             let path = path.clone();
             move || {
-                // The blocks of a file that cannot be opened are freed at once.
+                // Keep the file open across the unlink, so that its blocks can be freed gradually. If it cannot be opened, they are freed at once.
                 let open = open_to_write(&path).ok();
                 fs::remove_file(&path).map(|()| open)
             }
@@ -283,7 +283,7 @@ impl DataDir {
         let removed = runtime::unblock(unlink).await;
         self.forget(&[file]);
 
-        // An old snapshot or a spare that stays costs only its space. It may be immutable, as a backup.
+        // Failing to remove an old snapshot or a spare segment only wastes space, so it is not fatal. An operator may have made the file immutable as a backup.
         let may_stay = matches!(file, FileName::Snapshot(_) | FileName::Spare(_));
         match removed.map_err(failed("remove", &path)) {
             Ok(Some(open)) => self.removed.send(open).expect("the thread outlasts the disk"),
@@ -297,7 +297,7 @@ impl DataDir {
     }
 
     async fn sync_dir(&self) -> io::Result<()> {
-        // `fdatasync` does not cover a new name on every filesystem.
+        // Use a full `fsync`: on some filesystems, `fdatasync` does not make a new directory entry durable.
         let dir = self.dir.clone();
         let synced = runtime::unblock(move || File::open(dir)?.sync_all()).await;
         synced.map_err(failed("sync", &self.dir))
@@ -320,12 +320,13 @@ impl DataDir {
     fn keep_open(&self, file: FileName, open: Rc<runtime::File>) {
         let mut files = self.open.borrow_mut();
         if files.len() >= MAX_OPEN_FILES {
-            // The smallest name is used least: records that seldom change, then old segments.
+            // The smallest `FileName` is the least used: first the metadata files, which rarely change, then the oldest segments.
             files.pop_first();
         }
         files.insert(file, open);
     }
 
+    /// Closes `files`, and stops checking that they exist.
     fn forget(&self, files: &[FileName]) {
         let mut open = self.open.borrow_mut();
         for file in files {
@@ -334,13 +335,13 @@ impl DataDir {
         }
     }
 
-    /// Notes that the name `file` stands for a new file.
+    /// Records that `file` was just created or replaced: closes any old descriptor, and starts checking its existence if a restart needs it.
     fn remember(&self, file: FileName) {
         self.open.borrow_mut().remove(&file);
         self.needed.borrow_mut().extend(Some(file).filter(is_needed));
     }
 
-    /// Returns the device and inode of an open file. Some filesystems renumber closed ones.
+    /// Returns the device and inode of `file` if it is open. Closed files have no stable id, because some filesystems renumber them.
     fn id(&self, file: FileName) -> Option<(u64, u64)> {
         self.open.borrow().get(&file).map(|open| open.id)
     }
@@ -355,7 +356,7 @@ pub(crate) fn free_bytes(dir: &Path) -> Option<u64> {
     space_bytes(dir).map(|[free_bytes, _]| free_bytes)
 }
 
-/// Returns the free and the whole space of the filesystem of `dir`, if it reports any.
+/// Returns the free and the total size of the filesystem of `dir`, or `None` if it reports no size.
 fn space_bytes(dir: &Path) -> Option<[u64; 2]> {
     let disk = statvfs(dir).ok().filter(|disk| disk.f_blocks > 0)?;
     Some([disk.f_bavail, disk.f_blocks].map(|blocks| blocks.saturating_mul(disk.f_frsize)))
@@ -375,7 +376,7 @@ pub(crate) fn closest_existing(path: &Path) -> &Path {
     path.ancestors().find(|path| path.exists()).unwrap_or(Path::new("."))
 }
 
-/// Returns the advice after `path` could not be written, if the cause is the state of its filesystem.
+/// Returns advice for a failed write to `path`, if the cause is a read-only or full filesystem.
 pub(crate) fn remedy(path: &Path, error: &io::Error) -> Option<&'static str> {
     match error.kind() {
         ErrorKind::ReadOnlyFilesystem => Some(
@@ -391,17 +392,18 @@ pub(crate) fn remedy(path: &Path, error: &io::Error) -> Option<&'static str> {
     }
 }
 
-/// Returns the size of the files in `dir`. What cannot be read counts as 0.
+/// Returns the total size of the files in `dir`. A file that cannot be read counts as 0.
 fn data_bytes(dir: &Path) -> u64 {
     let files = fs::read_dir(dir).into_iter().flatten().filter_map(|it| it.ok()?.metadata().ok());
     files.filter(fs::Metadata::is_file).map(|file| file.len()).sum()
 }
 
+/// Returns whether a restart needs `file`.
 fn is_needed(file: &FileName) -> bool {
     is_durable(file) || matches!(file, FileName::Snapshot(_) | FileName::Founding)
 }
 
-/// Returns whether `path` is missing, empty, or another file than `id`.
+/// Returns whether `path` is missing or empty, or names another file than the one with the device and inode `id`.
 fn is_gone(path: &Path, id: Option<(u64, u64)>) -> bool {
     match fs::metadata(path) {
         Ok(found) => found.len() == 0 || id.is_some_and(|id| id != (found.dev(), found.ino())),
@@ -412,14 +414,12 @@ fn is_gone(path: &Path, id: Option<(u64, u64)>) -> bool {
     }
 }
 
-/// Starts a thread that frees the blocks of removed files in chunks. On some filesystems, freeing
-/// hundreds of MiB at once blocks all writes for seconds. The last close of a file would do the
-/// same.
+/// Starts a thread that frees the blocks of removed files in chunks, by truncating them step by step. Simply closing such a file would free all blocks at once, and on some filesystems, freeing hundreds of MiB blocks all writes for seconds.
 fn start_freeing() -> io::Result<Sender<File>> {
     let (sender, removed) = mpsc::channel::<File>();
     let free = move || {
         for file in removed {
-            // A hard link elsewhere may be a backup.
+            // Do not truncate a file that still has a hard link elsewhere, because that link may be a backup.
             let unlinked = file.metadata().ok().filter(|metadata| metadata.nlink() == 0);
             let mut len_bytes = unlinked.map_or(0, |metadata| metadata.len());
             while len_bytes > 0 {
@@ -443,7 +443,7 @@ pub(crate) fn may_retry(op: &DiskOp, error: &io::Error) -> bool {
     error.kind() == ErrorKind::StorageFull && op.can_wait_for_room()
 }
 
-/// Adds the action and its path to an error of the system.
+/// Returns a function that adds `action` and `path` to an I/O error. All forms of a full disk become `StorageFull`.
 pub(crate) fn failed(action: &str, path: &Path) -> impl FnOnce(io::Error) -> io::Error {
     move |source| {
         let cause = format!("cannot {action} {}: {source}", path.display());
@@ -452,7 +452,7 @@ pub(crate) fn failed(action: &str, path: &Path) -> impl FnOnce(io::Error) -> io:
                 ErrorKind::StorageFull,
                 format!("out of inodes: {cause}; {FREE_INODES}"),
             ),
-            // A full disk may also take no byte without an error.
+            // A full disk may also show as a write of zero bytes, without an error code.
             ErrorKind::StorageFull | ErrorKind::QuotaExceeded | ErrorKind::WriteZero => {
                 io::Error::new(ErrorKind::StorageFull, format!("disk full: {cause}"))
             }

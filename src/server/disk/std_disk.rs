@@ -1,7 +1,6 @@
-//! Reads a data directory before any executor runs.
+//! Reads a data directory with blocking calls, before any executor runs.
 //!
-//! After a crash, a start first waits for the writes that the kernel still has in flight. It needs no free block,
-//! and adopts no spare segment or end mark that it could not write later.
+//! After a crash, a start first waits for the old process's writes that the kernel still has in flight. The start needs no free disk space, and ignores a spare segment or a `log-end` file that it could not write later.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions, TryLockError};
@@ -19,11 +18,11 @@ use rustix::io::{Errno, pread};
 
 use crate::storage::{Disk, FileName, UNREADABLE};
 
-/// The largest unit of the page cache.
+/// The largest unit (folio) in which the page cache holds file data.
 const CACHE_UNIT_BYTES: u64 = 2 << 20;
-/// The part of a large file that is written back at once.
+/// The number of written bytes after which [`write_behind`] starts the writeback of a large file.
 const WRITEBACK_BYTES: u64 = 1 << 20;
-/// The interval at which a start looks whether an earlier process still writes a file.
+/// The interval at which a start checks whether writes of an earlier process are still in flight.
 const SETTLE_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A data directory, read with blocking calls.
@@ -39,8 +38,7 @@ impl StdDisk {
         StdDisk { dir: dir.to_owned() }
     }
 
-    /// Waits for the writes of a process that was just killed. The kernel may still execute them, and they
-    /// would overwrite newer data. Returns false if `is_stopping` ends the wait.
+    /// Waits for the in-flight writes of a process that was just killed. The kernel may still execute them, and they would overwrite newer data. Returns false if the wait is cancelled because `is_stopping` returns true.
     ///
     /// # Errors
     /// When a file cannot be opened or locked.
@@ -48,17 +46,19 @@ impl StdDisk {
         let names = BTreeSet::from_iter(self.list()?.iter().filter_map(|it| FileName::parse(it)));
         for name in names {
             let file = match open_to_write(&self.path(name)) {
-                // The server replaces such a file, removes it, or only reads it.
+                // Skip a file that cannot be opened for writing, if the server will only replace, remove or read it.
                 Err(error) if is_unusable(&error) && !is_durable(&name) => continue,
                 Err(error) => return Err(io::Error::new(error.kind(), format!("{name}: {error}"))),
                 Ok(file) => file,
             };
+
             let mut is_reported = false;
             while is_open_for_writes(&file)? {
                 if is_stopping() {
                     return Ok(false);
                 }
-                if !std::mem::replace(&mut is_reported, true) {
+                if !is_reported {
+                    is_reported = true;
                     tracing::warn!(
                         file = %self.path(name).display(),
                         "waiting for a write of an earlier process; if this lasts, check the disk"
@@ -66,6 +66,7 @@ impl StdDisk {
                 }
                 thread::sleep(SETTLE_INTERVAL);
             }
+
             if let Err(error) = wait_for_direct_writes(&file) {
                 tracing::debug!(%name, %error, "cannot wait for the writes of an earlier release");
             }
@@ -81,7 +82,7 @@ impl StdDisk {
 impl Disk for StdDisk {
     fn list(&self) -> io::Result<Vec<String>> {
         let names = fs::read_dir(&self.dir)?.map(|entry| {
-            // A name that is not UTF-8 is not a file of the server, and neither is its lossy form.
+            // The lossy conversion is safe: the server's file names are ASCII, so a name that is not UTF-8 never matches one.
             entry.map(|entry| entry.file_name().to_string_lossy().into_owned())
         });
         names.collect()
@@ -105,22 +106,22 @@ pub(super) fn open_to_write(path: &Path) -> io::Result<File> {
     OpenOptions::new().read(true).write(true).open(path)
 }
 
-/// Returns whether the ops of this process could write the file at `path`.
+/// Returns whether this process can open the file at `path` for writing.
 pub(crate) fn is_writable(path: &Path) -> bool {
     open_to_write(path).is_ok()
 }
 
-/// Returns whether an error follows from the owner, the mode or the type of a file, and so from no fault of the disk.
+/// Returns whether `error` is caused by the owner, the mode or the type of a file, and not by a disk fault.
 pub(super) fn is_refusal(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::IsADirectory)
 }
 
-/// Returns the same, or whether the file is a link that leads nowhere.
+/// Returns whether `error` is an [access error](is_refusal), or means that the file is a dangling symlink.
 pub(super) fn is_unusable(error: &io::Error) -> bool {
     is_refusal(error) || error.kind() == io::ErrorKind::NotFound
 }
 
-/// Returns whether a [`runtime::File`](crate::runtime::File), or one of its writes, has its lock on `file`.
+/// Returns whether `file` is still locked by a [`runtime::File`](crate::runtime::File). The kernel keeps that lock until the last in-flight write has completed.
 fn is_open_for_writes(file: &File) -> io::Result<bool> {
     match file.try_lock() {
         Ok(()) => file.unlock().map(|()| false),
@@ -129,11 +130,10 @@ fn is_open_for_writes(file: &File) -> io::Result<bool> {
     }
 }
 
-/// Covers releases up to 0.4.0, which take no such lock: `fallocate` waits for direct writes in flight.
-/// Keeps the time of the file, by which a start judges a directory of 0.3.0.
+/// Waits for the direct writes in flight on `file`, as a side effect of `fallocate`. This is needed after releases up to 0.4.0, which do not lock their files. Preserves the modification time, which a start uses to classify a directory of release 0.3.0.
 fn wait_for_direct_writes(file: &File) -> io::Result<()> {
     let modified = file.metadata()?.modified()?;
-    // Only the owner of a file can put its time back.
+    // Only the owner of a file can restore its modification time, so fail here, before `fallocate` changes it.
     file.set_modified(modified)?;
     let waited = fallocate(file, FallocateFlags::KEEP_SIZE, 0, 1);
     file.set_modified(modified).and(waited.map_err(Into::into))
@@ -144,21 +144,20 @@ pub(crate) fn read_range(path: &Path, offset: u64, len_bytes: usize) -> io::Resu
     read_from(&File::open(path)?, offset, len_bytes)
 }
 
-/// Does the same for the last reader of these bytes: the page cache drops them afterwards.
+/// Reads like [`read_range`], and then drops the bytes from the page cache. Used for data that will not be read again.
 pub(super) fn consume_range(path: &Path, offset: u64, len_bytes: usize) -> io::Result<Vec<u8>> {
     let file = File::open(path)?;
     let bytes = read_from(&file, offset, len_bytes)?;
-    // The cache drops only whole units, so one that began in the last read goes with this one.
+    // The page cache drops only whole units. Start one unit earlier, to include a unit that began in the previous read.
     let start = offset.saturating_sub(CACHE_UNIT_BYTES);
     if let Some(len) = NonZeroU64::new(offset + bytes.len() as u64 - start) {
-        // Otherwise the kernel drops them when it needs the memory.
+        // A failure is harmless: the kernel drops the pages anyway when it needs the memory.
         let _ = fadvise(&file, start, Some(len), Advice::DontNeed);
     }
     Ok(bytes)
 }
 
-/// Call it after each write of a large file. At intervals, it waits for the last writeback, begins the next, and
-/// drops the written pages from the cache. So a log on the same disk never queues behind much of the file.
+/// Limits the dirty pages of a large file, so that a log on the same disk never queues behind a large writeback. Call it after each write. Once per [`WRITEBACK_BYTES`], it waits for the previous writeback, starts the next, and drops the written pages from the cache.
 pub(crate) fn write_behind(file: &File, written: Range<u64>) -> io::Result<()> {
     if written.start / WRITEBACK_BYTES == written.end / WRITEBACK_BYTES {
         return Ok(());
@@ -166,19 +165,19 @@ pub(crate) fn write_behind(file: &File, written: Range<u64>) -> io::Result<()> {
     #[allow(unsafe_code, reason = "no dependency wraps this call")]
     // SAFETY: the file is open, and the call takes no pointer.
     let waited = unsafe { sync_file_range(file.as_raw_fd(), 0, 0, SYNC_FILE_RANGE_WAIT_BEFORE) };
-    // A sandbox may lack the call. But a failed writeback is reported only once, so the final sync would miss it.
+    // Ignore the errors of a sandbox that lacks the call. Any other error must be returned now: the kernel reports a failed writeback only once, so the final sync would miss it.
     if let Err(error) = nix::Error::result(waited)
         && !matches!(error, nix::Error::ENOSYS | nix::Error::EPERM | nix::Error::EINVAL)
     {
         return Err(error.into());
     }
-    // The sync writes the pages in any case.
+    // `DontNeed` also starts the writeback. A failure is harmless, because the final sync writes the pages anyway.
     let _ = fadvise(file, 0, NonZeroU64::new(written.end), Advice::DontNeed);
     Ok(())
 }
 
 fn read_from(file: &File, offset: u64, len_bytes: usize) -> io::Result<Vec<u8>> {
-    // Allocate no more than the file has: `len_bytes` may be a caller's limit.
+    // `len_bytes` may be just an upper limit, so allocate no more than the file has left.
     let rest = file.metadata()?.len().saturating_sub(offset);
     let len_bytes = len_bytes.min(usize::try_from(rest).unwrap_or(len_bytes));
     let mut bytes = Vec::with_capacity(len_bytes);
@@ -194,7 +193,7 @@ fn read_from(file: &File, offset: u64, len_bytes: usize) -> io::Result<Vec<u8>> 
     Ok(bytes)
 }
 
-/// Marks the errors with which devices and filesystems report bad sectors and wrong checksums.
+/// Converts the errors with which devices and filesystems report bad sectors and checksum mismatches to the kind [`UNREADABLE`]. Returns other errors unchanged.
 pub(super) fn classify_read(error: io::Error) -> io::Error {
     match Errno::from_io_error(&error) {
         Some(Errno::IO | Errno::NODATA | Errno::ILSEQ | Errno::BADMSG | Errno::UCLEAN) => {
@@ -204,8 +203,7 @@ pub(super) fn classify_read(error: io::Error) -> io::Error {
     }
 }
 
-/// Returns whether each write to `file` is acknowledged separately, so that it is opened with
-/// `O_DSYNC`. Other files are written as a whole and synced once, or as the mark, only at times.
+/// Returns whether `file` is opened with `O_DSYNC`, because each write to it is acknowledged separately. Other files are written as a whole and synced once, except `log-end`, which is written only occasionally.
 pub(super) fn is_durable(file: &FileName) -> bool {
     match file {
         FileName::Identity | FileName::HardState | FileName::Segment(_) => true,

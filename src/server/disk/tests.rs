@@ -18,7 +18,7 @@ use crate::types::{
     Term,
 };
 
-/// Small, so that a test fills several segments quickly.
+/// A small segment size, so that a test fills several segments quickly.
 const SEGMENT_BYTES: u64 = 64 << 10;
 
 fn on_executor<F: Future<Output = ()>>(test: impl FnOnce() -> F) {

@@ -1,4 +1,4 @@
-//! Follows the addresses in the configuration while a server runs.
+//! Background tasks that react to the member addresses in the Raft configuration: they update the trusted TLS hosts, restart the server after its address has changed, and warn if its address may be wrong.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -14,13 +14,12 @@ use crate::server::names::Hosts;
 use crate::server::shared::Phase;
 use crate::types::addresses;
 
-/// The interval at which the configuration is read.
+/// The interval at which the addresses in the Raft configuration are checked for changes.
 pub(super) const INTERVAL: Duration = Duration::from_millis(500);
-/// The time after a start at which a server without a leader names its address as a cause.
+/// How long after its start a server without a leader warns that its own address may be the cause.
 const ADVICE_DELAY: Duration = Duration::from_secs(5);
 
-/// Logs the advice for a server that finds no leader. One with an outdated address reaches a majority,
-/// so the replica reports no loss of it.
+/// Logs advice once if this server has no leader shortly after its start, and its address may be the cause. The replica does not report this case: a server with an outdated address still reaches a majority, although the leader cannot reach it.
 pub(super) async fn advise(driver: Rc<Driver>) {
     Timer::new(ADVICE_DELAY).await;
     let replica = driver.replica();
@@ -29,7 +28,7 @@ pub(super) async fn advise(driver: Rc<Driver>) {
     }
 }
 
-/// Lets wildcard certificates stand for the hosts of the seeds, the members and the reservations.
+/// Passes the addresses of the seeds, the members and the reserved member entries to `tls`, which accepts a peer's wildcard certificate if it covers one of these hosts.
 pub(super) fn trust_members(driver: &Driver, tls: &Tls, seeds: &[String]) {
     let replica = driver.replica();
     let configuration = replica.raft().configuration();
@@ -38,15 +37,16 @@ pub(super) fn trust_members(driver: &Driver, tls: &Tls, seeds: &[String]) {
     tls.set_members(members.chain(seats).chain(seeds.iter().cloned()));
 }
 
-/// Starts a server again once its stored address leads to it, if the advertised one does not.
+/// Restarts the server if its advertised address does not lead to it, but the address stored in the configuration now does, as after `member update`. The next start advertises the stored address.
 pub(super) async fn follow_move(driver: Rc<Driver>, settings: PeerSettings, current: Advertised) {
     let node = driver.replica().storage().identity().node;
     let mut judged = None;
     while !current.leads_here() {
         let listing = Listing::of(driver.replica().raft().configuration(), node);
-        // Meanwhile the entry becomes durable, and `member update` gets its response.
+        // Wait after reading the entry, so that it is durable and `member update` has sent its response before a restart.
         Timer::new(INTERVAL).await;
-        // DNS may follow the move of a displaced server.
+
+        // If the address belongs to another machine and the directory may be a copy, DNS may still be updated. Keep resolving the address then, even if the entry is unchanged.
         let awaits_dns = match current.presence {
             Presence::Local | Presence::Unknown => false,
             Presence::Foreign => driver.replica().may_be_copy(),
@@ -55,6 +55,7 @@ pub(super) async fn follow_move(driver: Rc<Driver>, settings: PeerSettings, curr
         if listing.is_none() || listing == judged && !awaits_dns {
             continue;
         }
+
         judged.clone_from(&listing);
         let settings = settings.clone();
         let next = lookup::on_a_thread(move || {

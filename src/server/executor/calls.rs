@@ -1,4 +1,4 @@
-//! Carries calls between the service and the connections, on this executor and the others.
+//! Passes client calls between the service on the first executor and the connections on all executors, and executes the service's actions.
 
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -8,7 +8,7 @@ use crate::rpc::client::{Backend, Router};
 use crate::runtime;
 use crate::service::{Action, CallId, Input, Message, Method, Mode, Overload};
 
-/// The time after which calls that take turns let the executor look for new I/O.
+/// How long the service works on runnable calls before it yields, so that the executor can poll for new I/O.
 const WORK_SLICE: Duration = Duration::from_millis(1);
 
 impl Backend for Driver {
@@ -31,7 +31,7 @@ impl Driver {
         self.execute_service_actions();
     }
 
-    /// Gives calls their turns until the process ends.
+    /// Runs the service's runnable calls in time slices, until the process ends.
     pub(super) async fn work(self: Rc<Self>) {
         loop {
             self.has_work.wait().await;
@@ -44,6 +44,7 @@ impl Driver {
                 }
                 service.has_work()
             };
+
             self.has_input.raise();
             self.execute_service_actions();
             if has_more {
@@ -52,7 +53,7 @@ impl Driver {
         }
     }
 
-    /// Passes the jobs of calls to the threads that hash passwords.
+    /// Submits the pending password jobs to the bcrypt threads, and passes each result back to the service.
     pub(super) fn start_jobs(self: &Rc<Self>) {
         for (call, job) in self.jobs.take() {
             let driver = Rc::clone(self);
@@ -65,6 +66,7 @@ impl Driver {
         }
     }
 
+    /// Executes all pending actions of the service, and wakes the task that runs calls if any call is runnable.
     pub(super) fn execute_service_actions(&self) {
         let next = || self.service.borrow_mut().poll();
         while let Some(action) = next() {
@@ -93,6 +95,7 @@ impl Driver {
                 Action::Log(occasion, record) => self.common.call_log.write(occasion, &record),
             }
         }
+
         if self.service.borrow().has_work() {
             self.has_work.raise();
         }

@@ -13,15 +13,15 @@ use crate::server::readiness;
 use crate::server::shared::Phase;
 use crate::service::Layout;
 
-/// One executor's part of the client ports.
+/// One executor's share of the client ports: the connections that are assigned to it.
 pub(super) struct Clients {
     incoming: Incoming,
-    /// One executor accepts the connections of all.
+    /// The acceptor for all executors. Only the first executor that serves clients has it.
     acceptor: Option<ClientAcceptor>,
 }
 
 impl Clients {
-    /// Returns the part of each executor that has connections.
+    /// Creates the share of each executor that serves clients, by executor number. `inherited` has the connections that stayed open across a restart.
     pub(super) fn of_executors(
         layout: Layout,
         max_connections: usize,
@@ -36,7 +36,7 @@ impl Clients {
         all
     }
 
-    /// Serves until the server drains, and all connections have ended. Their tasks have `priority`.
+    /// Serves clients until the server is draining and all connections have ended. The connection tasks run at `priority`.
     pub(super) async fn serve(
         self,
         common: &Common,
@@ -58,7 +58,7 @@ impl Clients {
     }
 }
 
-/// Binds the addresses for clients, and starts the acceptor.
+/// Binds the client ports, starts the acceptor, and starts the task that reports readiness.
 fn listen(acceptor: ClientAcceptor, common: &Common, priority: Priority) -> Result<(), ServeError> {
     let mut listeners = Vec::new();
     for (addr, services) in &common.listeners {

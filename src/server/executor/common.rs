@@ -12,7 +12,7 @@ use crate::server::shared::Shared;
 use crate::server::tls::Sides;
 use crate::service::Limits;
 
-/// The context of every executor.
+/// The settings and shared handles that every executor gets a clone of.
 #[derive(Clone)]
 pub(in crate::server) struct Common {
     pub(in crate::server) shared: Arc<Shared>,
@@ -22,12 +22,12 @@ pub(in crate::server) struct Common {
     pub(in crate::server) port: PortConfig,
     pub(in crate::server) tls: Sides,
     pub(in crate::server) limits: Limits,
-    /// A server with damaged data asks to copy it from the others.
+    /// If true, a server that detects corruption restarts and copies the data from its peers. Otherwise it exits.
     pub(in crate::server) may_heal: bool,
     pub(in crate::server) flag_names: FlagNames,
-    /// Seeds the hash of the keys. It is secret, so that clients cannot cause collisions.
+    /// The seed for hashing keys. It is secret, so that clients cannot craft hash collisions.
     pub(in crate::server) hash_seed: u64,
     pub(in crate::server) hashers: Hashers,
-    /// The peer port accepts plaintext.
+    /// True if the peer port accepts a server without a trusted certificate.
     pub(in crate::server) peers_are_open: bool,
 }

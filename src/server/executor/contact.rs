@@ -1,40 +1,36 @@
-//! Logs once after a start whether the other members accept this one, in the words of etcd.
+//! Logs once after a start whether the other members accept this server, using etcd's exact messages.
 //!
-//! Bitnami's start script runs a server until it logs such a line, or one about its removal, and then
-//! keeps or deletes the data directory. A link alone proves nothing, because a removed member has
-//! links until the leader has notified it.
+//! Bitnami's start script for etcd runs a server until it logs one of the texts below, without a time limit, and then keeps or deletes the data directory. A peer link alone does not prove membership, because a removed member has links until the leader has notified it.
 //!
-//! The script has no time limit. It keeps the data after the first of these texts. After any other,
-//! it deletes the data, and adds the member again:
+//! The script keeps the data after the first of these texts. After any other, it deletes the data and adds the member again:
 //!
 //! - `established TCP streaming connection with remote peer`: the member has a link and serves, or
 //!   has had a link for 5 s.
-//! - `the member has been permanently removed from the cluster`: it has learned of its removal, at
-//!   this start or at an earlier one.
-//! - `"error":"cluster ID mismatch"`: it has had no link, and for 5 s a restored cluster answers at
-//!   the addresses of so many voters that the rest are no majority.
-//! - `"level":"fatal"`: the server fails. It omits this text if it is fenced, if its force is
-//!   refused, or if the directory has etcd's database, which may await its import.
+//! - `the member has been permanently removed from the cluster`: the member has learned of its
+//!   removal, at this start or at an earlier one.
+//! - `"error":"cluster ID mismatch"`: the member has had no link, and for 5 s a restored cluster has
+//!   responded at the addresses of so many voters that the remaining ones are no majority.
+//! - `"level":"fatal"`: the server fails. It omits this text if it is fenced, if its forced recovery
+//!   is rejected, or if the directory has etcd's database, which may still have to be imported.
 //!
-//! A mismatch costs the data, so only this server's own links to its members count for it. A stranger
-//! that dials, or a seed in another cluster, says nothing about this server's cluster. Only a restored
-//! cluster counts: one that began empty may be an accident, and this server may have the last data.
+//! Reporting a mismatch makes the script delete the data, so only this server's own dials to its members count as evidence. An unknown server that dials in, or a seed in another cluster, proves nothing about this server's cluster. The other cluster must also be a restored one: a cluster that began empty may be an accident, and this server may have the last copy of the data.
 
 use std::collections::BTreeMap;
 
 use crate::types::{ClusterId, NodeId};
 
-/// The time after the first contact within which a leader admits a member, or reports its removal.
+/// How long after the first peer link a server that does not serve yet is reported as a member. Within this time, a leader either admits the server or notifies it of its removal.
 const PATIENCE_MS: u64 = 5_000;
 
-/// The servers that this one has reached since its start.
+/// Tracks the first contact with a peer after the start, to report once whether this server is accepted as a member.
 #[derive(Default)]
 pub(super) struct Contact {
-    /// The first peer with a link, and the time of that.
+    /// The first peer that this server had a link with, and the time of that link in milliseconds.
     peer: Option<(NodeId, u64)>,
     is_reported: bool,
 }
 
+/// The result of the first contact: a link with a member of this server's cluster, or another cluster in place of its members.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Finding {
     Member(NodeId),
@@ -46,11 +42,9 @@ impl Contact {
         self.peer.get_or_insert((peer, now_ms));
     }
 
-    /// Returns the finding, once. `is_majority` tells whether the voters that pass a test are a majority.
-    /// `taken` has the members at whose addresses a restored cluster keeps answering.
+    /// Returns the outcome the first time that it is known, and `None` otherwise. `is_majority` returns whether the voters that satisfy a predicate are a majority. `taken` maps each member at whose address a restored cluster keeps responding to that cluster.
     ///
-    /// A server is in the wrong cluster if no member has had a link with it, and the voters whose
-    /// addresses another cluster has not taken are too few to serve again.
+    /// A server is in the wrong cluster if it has had no link with any member, and the voters whose addresses another cluster has not taken over are no majority.
     pub(super) fn poll(
         &mut self,
         is_serving: bool,
@@ -93,7 +87,7 @@ mod tests {
 
     const OTHER: ClusterId = ClusterId(7);
 
-    /// Polls as the first of the voters 1 to 3.
+    /// Polls `contact` as voter 1 in a cluster of the voters 1 to 3.
     fn poll(
         contact: &mut Contact,
         is_serving: bool,
@@ -126,7 +120,7 @@ mod tests {
     #[test]
     fn another_cluster_counts_only_at_the_addresses_of_a_majority() {
         let mut contact = Contact::default();
-        // Server 4 is no voter.
+        // Server 4 is not a voter, so its address does not count.
         for taken in [&[][..], &[2], &[2, 4]] {
             assert_eq!(poll(&mut contact, false, taken, 100 * PATIENCE_MS), None);
         }

@@ -1,4 +1,4 @@
-//! Runs the service and its replica: passes inputs to them and executes their actions.
+//! The driver on the first executor. It passes inputs to the service and its replica, and executes their actions on the disk and the peer links.
 
 use std::cell::{Cell, OnceCell, Ref, RefCell};
 use std::collections::{BTreeSet, VecDeque};
@@ -45,30 +45,30 @@ const DRAIN_INTERVAL: Duration = Duration::from_millis(5);
 /// The pause between two checks whether the files of this server still exist.
 const VERIFY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The reads of a snapshot that are in flight while it is loaded.
+/// The number of reads that are kept in flight while a snapshot is loaded.
 const READS_AHEAD: usize = 3;
 
-/// The replica, and everything that executes its actions.
+/// Owns the service with its replica, and the I/O resources that execute their actions.
 pub(super) struct Driver {
     pub(super) service: RefCell<Service>,
-    /// The zero of the replica's clock.
+    /// The instant from which the replica's clock (`now_ms`) counts.
     started: Instant,
     /// Raised when the replica has new inputs.
     pub(super) has_input: Signal,
-    /// Raised when a call is ready for its turn.
+    /// Raised when the service has a runnable call.
     pub(super) has_work: Signal,
     pub(super) router: Router,
-    /// The jobs of calls that have not started.
+    /// The password jobs that are not yet submitted to the bcrypt threads.
     pub(super) jobs: RefCell<Vec<(CallId, Job)>>,
     disk: DataDir,
     files: StdFiles,
     home: Home,
-    /// The next pieces of the file that the replica reads sequentially.
+    /// The reads in flight for the next chunks of the file that the replica reads sequentially.
     read_ahead: Cell<VecDeque<Task<io::Result<Bytes>>>>,
     resident: Resident,
     quota: QuotaRecord,
     warned_full_at: Cell<Option<Instant>>,
-    /// Set once, before the replica sends a message.
+    /// The peer links. They are opened once, after the store is loaded and before the replica sends any message.
     transport: OnceCell<PeerTransport>,
     pub(super) peer_tally: PeerTally,
     pub(super) refusals: Refusals,
@@ -79,14 +79,14 @@ pub(super) struct Driver {
     seeds: Vec<String>,
     /// The names that the last lookup could not resolve.
     unresolved: RefCell<BTreeSet<String>>,
-    /// A lookup of the seeds is under way.
+    /// True while a lookup of the seeds is in progress.
     is_resolving: Cell<bool>,
-    /// The address that this server advertises. It is never looked up.
+    /// The address that this server advertises. It is left out when the seeds are resolved.
     addr: String,
 }
 
 impl Driver {
-    /// Opens the disk and executes the first ops. The replica has not loaded its store yet.
+    /// Opens the data directory, and executes the disk ops that must be durable before any message is sent. The replica has not loaded its store yet.
     pub(super) async fn open(
         plan: Plan,
         common: &Common,
@@ -99,6 +99,7 @@ impl Driver {
         let limits = common.limits;
         let jwt = common.port.jwt.clone();
         let config = service::Config { limits, layout: mesh.layout(), jwt };
+
         let mut driver = Driver {
             quota: QuotaRecord::new(replica.quota_state()),
             service: RefCell::new(Service::new(replica, config)),
@@ -124,6 +125,7 @@ impl Driver {
             is_resolving: Cell::new(false),
             addr,
         };
+
         for op in &plan.first_ops {
             while let Err(error) = driver.disk.execute(op).await {
                 if !may_retry(op, &error) {
@@ -135,7 +137,8 @@ impl Driver {
                 Timer::new(FULL_PAUSE).await;
             }
         }
-        // The replica measures how long it has looked for a cluster, and could not look until now.
+
+        // Restart the clock. The replica measures how long it has searched for a cluster, and a wait for disk space must not count towards that.
         driver.started = Instant::now();
         Ok(Rc::new(driver))
     }
@@ -154,7 +157,9 @@ impl Driver {
             self.mesh.has_room().await;
             self.has_input.wait().await;
         }
+
         let cluster = self.replica().status().cluster;
+        // The announcer must release the peer port before the transport binds it.
         drop(announcer);
         let transport = PeerTransport::start(config, Rc::clone(self) as _)?;
         transport.set_timing(self.replica().timing());
@@ -171,7 +176,7 @@ impl Driver {
         loop {
             self.mesh.has_room().await;
             if self.advance() {
-                // Other tasks run during a long replay, too.
+                // The replica has more work. Yield, so that other tasks also run during a long log replay.
                 yield_now().await;
             } else {
                 self.wait(&mut alarm).await;
@@ -181,18 +186,16 @@ impl Driver {
         }
     }
 
-    /// Answers the workers between two steps of a large command. Their calls pass three tasks here, each of
-    /// which would otherwise wait for a step of its own.
+    /// Lets the workers' calls be served between two steps of a large command. Each such call passes through three tasks on this executor. Without this pause, each of the three would wait for another step.
     async fn yield_to_workers(&self) {
         if self.replica().store().is_paused() && !self.mesh.layout().workers().is_empty() {
-            // The first pause notices their messages. The second lasts until the tasks have run, or for a time slice.
+            // The first yield picks up the workers' messages. The second lasts until the woken tasks have run, or for one time slice.
             runtime::yield_to_io().await;
             runtime::yield_to_io().await;
         }
     }
 
-    /// Ends the process once one of its files is gone. Writes to a deleted file succeed, so the
-    /// server would acknowledge data that no restart finds. Also reports the use of the disk, and a recovery.
+    /// Periodically checks the data files, and ends the process if one is gone. Writes to a deleted file succeed, so the server would otherwise acknowledge data that no restart finds. Also passes the disk usage to the replica, and logs the progress of a catch-up.
     pub(super) async fn guard_files(self: Rc<Self>) {
         loop {
             Timer::lazy(VERIFY_INTERVAL).await;
@@ -202,22 +205,22 @@ impl Driver {
         }
     }
 
-    /// Waits for an input or the replica's next deadline. `alarm` keeps the timer of that deadline,
-    /// which outlasts many inputs.
+    /// Waits for an input or the replica's next deadline. `alarm` caches the timer for that deadline, because the deadline usually stays the same across many inputs.
     async fn wait(&self, alarm: &mut Option<(u64, Timer)>) {
         let deadline_ms = self.service.borrow().next_deadline_ms();
         let wait_ms = deadline_ms.saturating_sub(self.now_ms());
         if wait_ms == 0 {
-            // A timer that is due would let no other task run.
+            // An expired timer completes without yielding, which would starve the other tasks.
             return yield_now().await;
         }
+
         alarm.take_if(|(at_ms, _)| *at_ms != deadline_ms);
         let (_, timer) =
             alarm.get_or_insert_with(|| (deadline_ms, Timer::new(Duration::from_millis(wait_ms))));
         or(self.has_input.wait(), timer).await;
     }
 
-    /// Stops the replica, and waits until it has no requests and does not lead.
+    /// Stops the replica, and waits until it has no pending requests and is not the leader. Before that, waits for cancelled lock calls to leave their queues.
     pub(super) async fn stop(&self) {
         while self.service.borrow().is_withdrawing(self.now_ms()) {
             Timer::new(DRAIN_INTERVAL).await;
@@ -228,7 +231,7 @@ impl Driver {
         }
     }
 
-    /// Passes an input to the replica, which processes it before this turn of the executor ends.
+    /// Passes an input to the replica, and wakes the task that advances it in the current event-loop iteration.
     pub(super) fn tell(&self, input: Input) {
         self.service.borrow_mut().tell(input, self.now_ms());
         self.has_input.raise();
@@ -251,6 +254,7 @@ impl Driver {
         self.execute_actions();
         self.execute_service_actions();
         self.start_jobs();
+
         let service = self.service.borrow();
         self.common.shared.serving.store(service.is_ready(), Ordering::Relaxed);
         self.common.shared.corrupt.store(service.replica().is_corrupt(), Ordering::Relaxed);
@@ -309,7 +313,7 @@ impl Driver {
         }
     }
 
-    /// Sends a message, unless the link is down or full. Raft sends it again.
+    /// Sends a message to a peer. The message is dropped if the link is down or its queue is full; Raft retries.
     fn send_to(&self, to: NodeId, message: &PeerMessage) {
         let write = |out: &mut BytesMut| {
             let start = out.len();
@@ -334,7 +338,7 @@ impl Driver {
         }
     }
 
-    /// Stops at once. Starts again to heal, unless that is turned off or the server is stopping.
+    /// Handles detected corruption: restarts the process at once to heal. Exits instead if healing is turned off or the server is already stopping.
     fn heal(&self, damage: &Damage) -> ! {
         let is_stopping = self.common.shared.has_reached(Phase::Draining);
         if self.common.may_heal && !is_stopping {
@@ -344,18 +348,19 @@ impl Driver {
         damage.stop()
     }
 
-    /// Drains a removed server. Any other ends at once, and starts again unless it is superseded.
+    /// Executes a shutdown that the replica has requested. A removed server drains first. In all other cases the process ends at once: a fenced server exits, and any other restarts.
     fn end(&self, ending: Ending) {
         let shared = &self.common.shared;
         if let Ending::Removed(after) = &ending {
             if !matches!(after, AfterRemoval::Rejoin(_)) {
-                // Start scripts wait for these words of etcd.
+                // Start scripts written for etcd wait for exactly this message.
                 let error = "the member has been permanently removed from the cluster";
                 tracing::warn!(error, "this server was removed from its cluster");
             }
             shared.ending.get_or_init(|| ending);
             return shared.enter(Phase::Draining);
         }
+
         let node = self.replica().storage().identity().node;
         let recorded =
             startup::end(&mut self.files.clone(), self.home, node, &ending, SEGMENT_BYTES);
@@ -371,6 +376,7 @@ impl Driver {
         }
     }
 
+    /// Deletes the quarantined corrupt files in the background, after the server has healed.
     fn delete_damaged_files(self: &Rc<Self>) {
         let driver = Rc::clone(self);
         let identity = self.replica().storage().identity();
@@ -390,6 +396,7 @@ impl Driver {
         .detach();
     }
 
+    /// Deletes the quarantined files of the earlier membership in the background, after the server has rejoined.
     fn delete_outdated_files(self: &Rc<Self>, quarantines: Vec<String>) {
         let driver = Rc::clone(self);
         runtime::spawn(async move {
@@ -407,6 +414,7 @@ impl Driver {
         .detach();
     }
 
+    /// Executes a disk op in a task, and reports its completion or a full disk to the replica. Any other error ends the process.
     fn write(self: &Rc<Self>, queue: DiskQueue, op: DiskOp) {
         let driver = Rc::clone(self);
         runtime::spawn(async move {
@@ -428,7 +436,7 @@ impl Driver {
         .detach();
     }
 
-    /// Logs that the disk is full, at most once per [`FULL_LOG_INTERVAL`]: retries are frequent.
+    /// Logs that the disk is full, at most once per [`FULL_LOG_INTERVAL`], because the failing op is retried frequently.
     fn warn_full(&self, error: &io::Error) {
         let is_known = |at: Instant| at.elapsed() < FULL_LOG_INTERVAL;
         if !self.warned_full_at.get().is_some_and(is_known) {
@@ -445,6 +453,7 @@ impl Driver {
         }
     }
 
+    /// Executes a file read in a task, and passes the result to the replica.
     fn read(self: &Rc<Self>, read: FileRead) {
         let driver = Rc::clone(self);
         runtime::spawn(async move {
@@ -458,7 +467,7 @@ impl Driver {
                 }
                 false => driver.disk.read_at(read.file, read.offset, read.max_bytes).await,
             };
-            // A snapshot may be removed while a follower reads it.
+            // A missing file is expected and not logged: a snapshot may be removed while it is being sent to a follower.
             if let Err(error) = &result
                 && error.kind() != ErrorKind::NotFound
             {
@@ -469,7 +478,7 @@ impl Driver {
         .detach();
     }
 
-    /// Returns a piece of a file, and reads the next ones while the replica works on this one.
+    /// Returns the requested chunk of a file, and starts reading the following chunks while the replica processes this one.
     async fn read_in_sequence(self: &Rc<Self>, read: &FileRead) -> io::Result<Bytes> {
         let FileRead { file, offset, max_bytes, .. } = *read;
         let mut pieces = self.read_ahead.take();
@@ -486,20 +495,20 @@ impl Driver {
         Ok(piece)
     }
 
-    /// Resolves the seeds on a separate thread, because a lookup may block for seconds. Does
-    /// nothing during another lookup: the replica asks again.
+    /// Resolves the seeds on a separate thread, because a lookup may block for seconds. Does nothing while another lookup is in progress; the replica repeats its request.
     fn resolve_seeds(self: &Rc<Self>, members: Vec<String>) {
         if self.is_resolving.replace(true) {
             return;
         }
+
         let driver = Rc::clone(self);
         let mut seeds = self.seeds.clone();
         seeds.extend(members);
         seeds.retain(|name| *name != self.addr);
         let reported = self.unresolved.take();
+
         runtime::spawn(async move {
-            // Without a thread, all seeds count as unresolved. Otherwise there would seem to be
-            // none.
+            // If no thread can be started, report all seeds as unresolved. An empty result would look as if no seeds were configured.
             let none = (Seeds { unresolved: seeds.clone(), ..Seeds::default() }, BTreeSet::new());
             let resolved =
                 lookup::on_a_thread(move || names::resolve_seeds(&seeds, &reported)).await;
@@ -511,7 +520,7 @@ impl Driver {
         .detach();
     }
 
-    /// Resolves addresses for the replica. Without a thread it gets none, and asks again.
+    /// Resolves addresses for the replica on a separate thread. If no thread can be started, the replica gets an empty result and repeats its request.
     async fn look_up(self: Rc<Self>, addrs: Vec<String>) {
         let found = lookup::on_a_thread(move || names::look_up(addrs)).await;
         self.tell(Input::Addresses(found.unwrap_or_default()));

@@ -1,4 +1,4 @@
-//! Frees what a store has given up, beside the other work of an executor.
+//! Frees data that a store has discarded, in short time slices, so that the executor's other tasks keep running.
 
 use std::time::{Duration, Instant};
 
@@ -7,11 +7,10 @@ use crate::store::Garbage;
 
 /// The longest time for which garbage is freed without a pause.
 const FREE_SLICE: Duration = Duration::from_micros(500);
-/// The pause between two slices, for other work. It is short because a snapshot may be filling the
-/// memory meanwhile.
+/// The pause between two time slices, in which other tasks run. It is short because an incoming snapshot may be filling the memory in the meantime.
 const FREE_PAUSE: Duration = Duration::from_micros(100);
 
-/// Frees garbage of a store in short slices: it may have millions of items.
+/// Frees a store's garbage in short time slices, because it may have millions of items.
 pub(super) fn free(mut garbage: Garbage) {
     if !garbage.free_some() {
         return;

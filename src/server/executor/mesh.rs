@@ -1,8 +1,6 @@
 //! Carries messages between executors, in batches.
 //!
-//! An executor collects its messages to another executor and sends them as one batch at the end of
-//! its turn, because waking another core is the largest cost. An executor that falls behind makes
-//! the others wait, and the replica too.
+//! An executor collects its messages to each other executor, and sends them as one batch at the end of its event-loop iteration, because waking another core is the largest cost. The channels are bounded: if an executor falls behind, the senders wait, and eventually the replica pauses.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -14,16 +12,16 @@ use crate::runtime::wait::Signal;
 use crate::runtime::{self, Timer};
 use crate::service::{Layout, Message};
 
-/// The most batches on their way from all executors to one.
+/// The capacity of each executor's channel, in batches from all other executors.
 const MAX_BATCHES: usize = 1 << 10;
-/// The most messages that wait for one executor before the replica pauses.
+/// The number of unsent messages for one executor at which the replica pauses.
 const MAX_WAITING: usize = 64 << 10;
-/// The most messages for which an empty batch has memory.
+/// The maximum capacity that is preallocated for a new batch, in messages.
 const RESERVED_MESSAGES: usize = 256;
-/// The pause between two checks whether they are fewer.
+/// The interval at which a paused replica checks whether the unsent messages are below the limit again.
 const ROOM_INTERVAL: Duration = Duration::from_millis(1);
 
-/// The ends of the channels that one executor has: to all executors, and from them.
+/// One executor's ends of the channels: a sender to each executor, and its own receiver.
 pub(super) type Channels = (Vec<Sender<Vec<Message>>>, Receiver<Vec<Message>>);
 
 /// Returns the channels of each executor.
@@ -37,9 +35,9 @@ pub(super) fn channels(executors: usize) -> Vec<Channels> {
 pub(super) struct Mesh {
     /// The number of this executor.
     pub(super) local: usize,
-    /// The messages of this turn, by receiver.
+    /// The messages that are not sent yet, indexed by the receiving executor.
     batches: Vec<RefCell<Vec<Message>>>,
-    /// Raised when there are messages, or may be some to flush.
+    /// Raised when a batch has messages, or when the `flush` callback may have some to add.
     pub(super) has_messages: Signal,
 }
 
@@ -63,7 +61,7 @@ impl Mesh {
         self.has_messages.raise();
     }
 
-    /// Waits until no executor is far behind.
+    /// Waits until the unsent messages for every executor are below [`MAX_WAITING`].
     pub(super) async fn has_room(&self) {
         let weight = |message: &Message| match message {
             Message::Changes(changes) => changes.len(),
@@ -80,8 +78,7 @@ impl Mesh {
         }
     }
 
-    /// Starts the exchange of batches with the other executors. `receive` gets each batch, and `flush` may
-    /// add messages at the end of a turn.
+    /// Starts the tasks that exchange batches with the other executors. `receive` is called with each incoming batch. `flush` is called before the batches are sent, and may add messages to them.
     pub(super) fn connect(
         self: &Rc<Mesh>,
         (senders, mut receiver): Channels,
@@ -98,16 +95,17 @@ impl Mesh {
                 for (batch, sender) in mesh.batches.iter().zip(&senders) {
                     let len = batch.borrow().len();
                     if len > 0 {
-                        // Under load, batches have similar sizes, and one that grows copies its messages.
+                        // Size the next batch like this one. Under load, batches have similar sizes, and growing a vector copies its messages.
                         let batch = batch.replace(Vec::with_capacity(len.min(RESERVED_MESSAGES)));
 
-                        // Sending fails only if the other executor has stopped. Then all stop.
+                        // Sending fails only if the other executor has stopped, and then the whole server is stopping.
                         let _ = sender.send(batch).await;
                     }
                 }
             }
         })
         .detach();
+
         runtime::spawn(async move {
             while let Some(batch) = receiver.recv().await {
                 receive(batch);

@@ -1,4 +1,4 @@
-//! Runs the executors. The first one runs the replica, and the workers serve clients.
+//! Starts and runs the executors, each a single-threaded event loop. The first executor runs the replica. The others, the workers, serve client connections.
 
 mod addresses;
 mod calls;
@@ -32,8 +32,7 @@ use driver::Driver;
 use mesh::{Channels, Mesh};
 use shards::ShardDriver;
 
-/// Runs each executor on a thread, until all have ended. Returns early if one cannot start, because
-/// the others would run on without it.
+/// Runs each executor on its own thread, until all have ended. Returns early with an error if one cannot start, because the others would keep running without it.
 pub(super) fn run_all(
     settings: &Settings,
     io: Io,
@@ -46,6 +45,7 @@ pub(super) fn run_all(
     let mut plan = Some(plan);
     let mut clients =
         Clients::of_executors(Layout { executors }, common.limits.max_connections, inherited);
+
     let (ended, results) = mpsc::channel();
     for (executor, channels) in mesh::channels(executors).into_iter().enumerate() {
         let plan = plan.take_if(|_| executor == SERVICE_EXECUTOR);
@@ -56,6 +56,7 @@ pub(super) fn run_all(
             if is_pinned && let Err(error) = machine::pin(executor, executors) {
                 tracing::warn!(executor, %error, "cannot pin an executor to its core");
             }
+
             let mesh = Mesh::new(executor, executors);
             let Some(plan) = plan else {
                 let clients = clients.expect("each worker has connections");
@@ -68,9 +69,11 @@ pub(super) fn run_all(
             common.shared.enter(Phase::Stopped);
             result
         };
+
         let thread = thread::Builder::new().name(format!("mokv-{executor}"));
         thread.spawn(move || ended.send(runtime::block_on(io, main()))).map_err(runtime_failed)?;
     }
+
     drop(ended);
     let mut result = Ok(());
     for ended in results {
@@ -91,6 +94,7 @@ async fn recover(
     let tls = peers.tls.clone();
     let seeds = plan.seeds.clone();
     let (advertised, given) = plan.address.clone();
+
     let wait_ms = plan.config.start.restored.as_ref().map_or(0, |copy| copy.load_ms());
     let extension = TimeoutExtension::begin(Duration::from_millis(wait_ms));
     let driver = Driver::open(plan, common, &mesh).await?;
@@ -129,15 +133,15 @@ async fn run_worker(
     };
     runtime::spawn(every(PUBLISH_INTERVAL, report)).detach();
 
-    // The store is loaded from the disk first, unless the server stops before.
+    // Serve no clients until the store is loaded from the disk, or the server stops.
     common.shared.reaches(Phase::Running).await;
     let result = clients.serve(common, &shard, Priority::Consensus).await;
 
-    // A listener that could not be bound stops the server.
+    // `serve` also returns if a listener cannot be bound. That must stop the whole server.
     common.shared.enter(Phase::Draining);
     mesh.send(SERVICE_EXECUTOR, Message::Drained);
 
-    // The connections of other workers still read from this shard.
+    // Keep running until the replica has stopped, because connections on other workers still read from this shard.
     common.shared.reaches(Phase::Stopped).await;
     result
 }
@@ -148,11 +152,14 @@ async fn run_replica(driver: Rc<Driver>, clients: Option<Clients>) -> Result<(),
     let monitor = Monitor::new(common.peers_are_open.then_some(common.flag_names.peer_ca));
     monitor.observe(&mut driver.service.borrow_mut(), driver.now_ms());
     publish_certificates(&driver);
+
     runtime::spawn(Rc::clone(&driver).run()).detach();
     runtime::spawn(Rc::clone(&driver).guard_files()).detach();
     common.shared.enter(Phase::Running);
     runtime::spawn_at(Priority::Clients, Rc::clone(&driver).work()).detach();
     runtime::spawn(drain_on_stop(Rc::clone(&driver))).detach();
+
+    // Periodic work: liveness, the service's wall clock, metrics, the report of the first contact, and requests of `mokv recover`.
     let publisher = Rc::clone(&driver);
     let publish = move || {
         publisher.common.shared.note_running();
@@ -184,11 +191,12 @@ async fn run_replica(driver: Rc<Driver>, clients: Option<Clients>) -> Result<(),
         clients.serve(common, &driver, Priority::Clients).await?;
     }
 
-    // The workers need the replica to answer their calls.
+    // Stop the replica only after the workers have drained, because their calls need it.
     common.shared.reaches(Phase::Draining).await;
     while !driver.service.borrow().are_workers_drained() {
         Timer::new(POLL_INTERVAL).await;
     }
+
     if wait::within(Duration::from_millis(common.limits.drain_ms), driver.stop()).await.is_none() {
         tracing::warn!("drain timeout: some requests were not answered");
 
@@ -206,7 +214,7 @@ async fn run_replica(driver: Rc<Driver>, clients: Option<Clients>) -> Result<(),
     Ok(())
 }
 
-/// Passes the state of the certificates to the metrics, and to the replica for its reports.
+/// Passes the expiry times and warnings of the TLS certificates to the metrics, and the warnings to the replica for its status.
 fn publish_certificates(driver: &Driver) {
     let Common { tls, metrics, .. } = &driver.common;
     if let Some(warnings) = tls.warnings() {
@@ -215,7 +223,7 @@ fn publish_certificates(driver: &Driver) {
     }
 }
 
-/// Hands leadership over after a signal or the removal of this server.
+/// Waits until a signal or a removal makes the server drain, and then starts the service's drain, which transfers the leadership.
 async fn drain_on_stop(driver: Rc<Driver>) {
     driver.common.shared.reaches(Phase::Draining).await;
     driver.service.borrow_mut().drain(driver.now_ms());

@@ -1,4 +1,4 @@
-//! Runs the executors other than the service's. Each one serves connections and has a [`Shard`].
+//! The driver of a worker, which is any executor but the first. A worker serves client connections, and owns one [`Shard`] of the keys.
 
 use std::cell::RefCell;
 use std::rc::Rc;

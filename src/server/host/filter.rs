@@ -1,8 +1,6 @@
-//! Finds the system calls that would end this process under systemd's `SystemCallFilter=`.
+//! Detects which system calls would kill this process under the seccomp filter of systemd's `SystemCallFilter=`.
 //!
-//! Unless the unit sets `SystemCallErrorNumber=`, the kernel answers a forbidden call with SIGSYS. That
-//! cannot be caught, and leaves no message. So a call that the program can do without is made only after
-//! this module has been asked. The profiles of container runtimes return errors, and need no such care.
+//! Unless the unit sets `SystemCallErrorNumber=`, the kernel kills the process with SIGSYS at a forbidden call. That signal cannot be caught, and leaves no message. Optional system calls are therefore made only after a check in this module. The seccomp profiles of container runtimes return errors instead, and need no such check.
 //!
 //! | calls | used for | without them |
 //! |---|---|---|
@@ -10,9 +8,7 @@
 //! | `sched_setaffinity` | pinning the executors, with `shards: 0` | the server logs `cannot pin` |
 //! | those of io_uring, in `@aio` | sockets and files | the server logs `using epoll` |
 //!
-//! Under any filter of systemd, a server leaves `setpriority` out, and tries the others in a child.
-//! A SIGSYS for that child in the kernel's log is harmless. So servers and archivers run under the usual
-//! hardening: `SystemCallFilter=@system-service`, without `@privileged` and `@resources`.
+//! Under any filter of systemd, a server skips `setpriority`, and tries the other calls in a child process first. A SIGSYS for that child in the kernel log is harmless. As a result, servers and archivers run under the usual hardening: `SystemCallFilter=@system-service`, without `@privileged` and `@resources`.
 
 use std::{env, fs};
 
@@ -28,19 +24,17 @@ pub(crate) fn exists() -> bool {
     status.lines().any(|line| line.split_whitespace().eq(["Seccomp:", "2"]))
 }
 
-/// Returns whether systemd has started this process under a filter. Many options of a unit install one,
-/// so it may allow all that the program does.
+/// Returns whether systemd has started this process under a seccomp filter, which may kill it at a forbidden call. Many unit options install a filter, so it may well allow every call that the program makes.
 pub(crate) fn may_kill() -> bool {
     env::var_os("INVOCATION_ID").is_some() && exists()
 }
 
-/// Returns whether this process survives the system calls with these numbers.
+/// Returns whether this process can make the system calls with these numbers without being killed.
 ///
-/// A process cannot read its filter, so a child tries them. Each must refuse the arguments -1, 0, 0 and so on.
-/// The kernel logs the end of that child.
+/// A process cannot read its own filter, so a child process tries the calls. Each call must fail harmlessly with the arguments -1, 0, 0 and so on. If the child is killed, the kernel logs that.
 ///
 /// # Errors
-/// When the child cannot be started, as under `TasksMax=`, or ends for another reason. The calls may then be fatal.
+/// When the child cannot be started, as under `TasksMax=`, or ends for another reason. The calls must then be treated as fatal.
 #[allow(unsafe_code, reason = "only a process of its own can try a call that may be fatal")]
 pub fn survives(calls: &[c_long]) -> nix::Result<bool> {
     if !may_kill() {

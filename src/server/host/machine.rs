@@ -15,8 +15,7 @@ use rustix::system::sysinfo;
 use super::filter;
 use crate::runtime;
 
-/// Returns the least of the machine's memory, the process's resource limits and the limits of its
-/// control groups, with the name of that one.
+/// Returns the smallest of the machine's memory, the process's resource limits and its cgroup limits, in bytes, with the name of that limit.
 fn least_memory() -> (u64, String) {
     let system = sysinfo();
     let machine = (system.totalram * u64::from(system.mem_unit), "the machine's memory".to_owned());
@@ -27,12 +26,12 @@ fn least_memory() -> (u64, String) {
     rlimits.into_iter().chain([cgroup]).flatten().fold(machine, Ord::min)
 }
 
-/// Returns the limit that a value of `max-memory-bytes` stands for.
+/// Returns the effective memory limit for a value of `max-memory-bytes`. The value 0 means 3/4 of the available memory.
 pub fn memory_limit_bytes(setting: usize) -> usize {
     memory_limit(setting).0
 }
 
-/// Logs the limit that a value of `max-memory-bytes` stands for, and its source.
+/// Logs the effective memory limit for a value of `max-memory-bytes`, and where that limit comes from.
 pub fn log_memory_limit(setting: usize) {
     let (max_memory_bytes, source) = memory_limit(setting);
     tracing::info!(max_memory_bytes, source, "the memory limit is {} MiB", max_memory_bytes >> 20);
@@ -61,13 +60,13 @@ pub(crate) fn pin(executor: usize, executors: usize) -> nix::Result<()> {
     runtime::pin(cores[executor])
 }
 
-/// Returns the least memory limit of the process's control groups and their ancestors, and the file that has it.
+/// Returns the smallest memory limit among the process's cgroups and their ancestors, and the file that sets it.
 fn cgroup_limit(read: impl Fn(&Path) -> String) -> Option<(u64, PathBuf)> {
     let mounts = read("/proc/self/mountinfo".as_ref());
     let mut limits = Vec::new();
     for line in read("/proc/self/cgroup".as_ref()).lines() {
         let [_, controllers, group] = line.splitn(3, ':').collect::<Vec<_>>()[..] else { continue };
-        // Version 2 has one line, without controllers.
+        // cgroup v2 has a single line, with an empty list of controllers.
         let (filesystem, usual_mount) = match controllers {
             "" => ("cgroup2", "/sys/fs/cgroup"),
             _ if controllers.split(',').any(|it| it == "memory") => {
@@ -75,13 +74,15 @@ fn cgroup_limit(read: impl Fn(&Path) -> String) -> Option<(u64, PathBuf)> {
             }
             _ => continue,
         };
+
         let mounts = mounts_of(&mounts, filesystem).chain([("/", usual_mount)]);
         for dir in mounts.flat_map(|(root, mount)| directories(group, root, mount)) {
             for name in ["memory.max", "memory.high", "memory.limit_in_bytes"] {
                 let file = dir.join(name);
                 limits.extend(read(&file).trim().parse::<u64>().map(|bytes| (bytes, file)));
             }
-            // Version 1 also reports the limit of ancestors that a container cannot see.
+
+            // In cgroup v1, `memory.stat` also has the limit inherited from ancestors that a container cannot see.
             let file = dir.join("memory.stat");
             let stat = read(&file);
             let inherited =
@@ -101,7 +102,7 @@ fn mounts_of<'a>(mounts: &'a str, filesystem: &str) -> impl Iterator<Item = (&'a
     })
 }
 
-/// Returns the directories of `group` and its ancestors, if the group `root` is mounted at `mount`.
+/// Returns the directories of the cgroup `group` and its ancestors, given that the cgroup `root` is mounted at `mount`.
 fn directories(group: &str, root: &str, mount: &str) -> Vec<PathBuf> {
     let below = Path::new(group).strip_prefix(root).into_iter().flat_map(Path::ancestors);
     below.map(|group| Path::new(mount).join(group)).collect()

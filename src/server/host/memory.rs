@@ -1,4 +1,4 @@
-//! Measures the resident memory of this process for the replica.
+//! Measures the resident memory of this process for the replica's memory limit, and makes jemalloc return free pages to the kernel.
 
 use std::cell::Cell;
 use std::ffi::CStr;
@@ -13,12 +13,12 @@ use tikv_jemalloc_sys::mallctl;
 use crate::replica::{BASE_BYTES, Input};
 use crate::service::Service;
 
-/// The interval between two measurements of the resident memory, near the limit and far from it.
+/// The range of the interval between two measurements of the resident memory. The interval is shortest near the memory limit.
 const MEASURE_INTERVAL_MS: RangeInclusive<u64> = 10..=250;
-/// More than the memory of a process can grow in a millisecond.
+/// An upper bound on how fast the process's memory can grow. It determines how soon the next measurement is needed.
 const GROWTH_BYTES_PER_MS: usize = 2 << 20;
 
-/// The source of the measurements, and the time of the next one.
+/// Periodically measures the resident memory, from `/proc/self/statm`.
 pub(crate) struct Resident {
     statm: Option<File>,
     measure_at_ms: Cell<u64>,
@@ -26,7 +26,7 @@ pub(crate) struct Resident {
 
 impl Resident {
     pub(crate) fn open() -> Resident {
-        // The start has read whole segments, whose buffers would stay resident while the store loads.
+        // The start has read whole log segments. Without a purge, their freed buffers would stay resident while the store loads.
         purge();
         let statm = File::open("/proc/self/statm").inspect_err(|error| {
             tracing::warn!(%error, "cannot open /proc/self/statm; the memory limit counts only data");
@@ -34,24 +34,26 @@ impl Resident {
         Resident { statm: statm.ok(), measure_at_ms: Cell::new(0) }
     }
 
-    /// Reports the resident memory to the replica, if that is due. It first returns pages to the kernel that have
-    /// been free for a while, and near the limit all free ones.
+    /// Reports the resident memory to the replica, if a measurement is due. Before measuring, returns pages that have been free for a while to the kernel. Near the memory limit, returns all free pages and measures again.
     pub(crate) fn report(&self, service: &mut Service, now_ms: u64) {
         if now_ms < self.measure_at_ms.get() {
             return;
         }
         decay();
 
-        // No more than an eighth of the limit is charged for the base, so that a small limit leaves room for keys.
+        // The base memory of an empty server counts against the limit only up to an eighth of it, so that a small limit still leaves space for keys.
         let eighth_bytes = service.replica().max_memory_bytes() / 8;
         let uncharged_bytes = BASE_BYTES.saturating_sub(eighth_bytes);
         let charged = || self.bytes().unwrap_or(0).saturating_sub(uncharged_bytes);
         let bytes = charged();
         service.tell(Input::ResidentMemory(bytes), now_ms);
+
+        // Measure again before the process can have grown to 3/4 of the limit.
         let room_bytes = (6 * eighth_bytes).saturating_sub(bytes);
         let (least_ms, most_ms) = MEASURE_INTERVAL_MS.into_inner();
         let interval_ms = ((room_bytes / GROWTH_BYTES_PER_MS) as u64).clamp(least_ms, most_ms);
         self.measure_at_ms.set(now_ms + interval_ms);
+
         if service.replica().is_memory_scarce() {
             purge();
             service.tell(Input::ResidentMemory(charged()), now_ms);
@@ -71,13 +73,12 @@ pub(crate) fn purge() {
     command(c"arena.4096.purge");
 }
 
-/// Returns the pages that have been free for about a second. The allocator does that by itself only for an arena that
-/// is in use, and that of the store rests once the large values are deleted.
+/// Returns the pages that have been free for about a second to the kernel. jemalloc does that by itself only for an arena that is in use, and the store's arena may be idle once large values have been deleted.
 fn decay() {
     command(c"arena.4096.decay");
 }
 
-/// Runs a command of jemalloc. Arena 4096 stands for all.
+/// Runs a `mallctl` command of jemalloc. In `name`, the arena index 4096 means all arenas.
 #[allow(unsafe_code, reason = "the safe wrapper of jemalloc has no call without a value")]
 fn command(name: &CStr) {
     // SAFETY: the name ends with a zero byte, and no buffer is passed.

@@ -1,4 +1,4 @@
-//! The process and its machine: memory, cores, file descriptors, signals and forbidden system calls.
+//! Access to the operating system for the process as a whole: memory, cores, file descriptors, signals and seccomp filters.
 
 pub mod filter;
 pub(super) mod machine;

@@ -1,25 +1,22 @@
-//! Keeps the clients' connections from taking the file descriptors that the server needs.
+//! Limits the number of client connections, so that they cannot use up the file descriptors that the server itself needs.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::service::Limits;
 
-/// The descriptors for 32 files of the data directory, six connections with each of eight peers, and
-/// the listeners, lookups and scrapes.
+/// The descriptors reserved for the server: 32 files of the data directory, six connections with each of eight peers, and the listeners, DNS lookups and metrics scrapes.
 const SERVER_FILES: usize = 102;
-/// The descriptors of an executor: its rings, and two connections beyond the limit.
+/// The descriptors reserved for each executor: its io_uring rings, and two connections beyond the connection limit.
 const EXECUTOR_FILES: usize = 8;
-/// The most executors by default. Fewer get the same reserve, so that more cores cost no connection.
+/// The maximum number of executors by default. Descriptors are reserved for at least this many, so that adding cores does not lower the connection limit.
 const USUAL_EXECUTORS: usize = 8;
-/// The reserve that also covers 32 members, and floods of the peer port and the metrics port. It takes
-/// an eighth of the limit at most.
+/// A larger reserve of descriptors, which also covers 32 members and connection floods on the peer and metrics ports. It is capped at an eighth of the open-file limit.
 const AMPLE_FILES: usize = 512;
 
-/// Raises the limit of open files as far as the process may. Returns the most connections of clients, if
-/// the memory allows `wanted`.
+/// Raises the open-file limit as far as the process may, and returns the maximum number of client connections within it. The result is at most `wanted`, the number that the memory limit allows.
 pub(crate) fn max_connections(wanted: usize, executors: usize) -> usize {
     let maximum = getrlimit(Resource::Nofile).maximum;
-    // If the limit cannot be raised, the current one counts.
+    // If the limit cannot be raised, the current limit applies.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
     let Some(files) = getrlimit(Resource::Nofile).current else { return wanted };
     let connections = connections_within(usize::try_from(files).unwrap_or(usize::MAX), executors);

@@ -1,4 +1,4 @@
-//! Handles signals to the process: the first one stops it gracefully, the second one at once.
+//! Handles SIGTERM and SIGINT: the first signal stops the server gracefully, and the second stops it at once.
 
 use std::io::{self, IsTerminal};
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use crate::server::shared::{Phase, Shared};
 
 /// Watches for SIGTERM and SIGINT on a separate thread. The second signal calls `exit`.
 pub(crate) fn watch(shared: Arc<Shared>, exit: fn(i32) -> !) -> io::Result<()> {
-    // Without a terminal, SIGHUP asks for a reload. systemd would take an end by it for a clean one.
+    // Ignore SIGHUP without a terminal, where it is meant as a reload request. If it terminated the server, systemd would treat that as a clean exit.
     if !io::stdin().is_terminal() && !io::stderr().is_terminal() {
         signal_hook::flag::register(SIGHUP, Arc::default())?;
     }
@@ -25,7 +25,7 @@ pub(crate) fn watch(shared: Arc<Shared>, exit: fn(i32) -> !) -> io::Result<()> {
         shared.enter(Phase::Draining);
         if let Some(signal) = signals.next() {
             tracing::warn!("second signal: stopping at once");
-            // Acknowledged writes are durable. The exit code follows the shells' convention.
+            // Exiting at once is safe, because acknowledged writes are durable. The exit code follows the shell convention.
             exit(128 + signal);
         }
     };

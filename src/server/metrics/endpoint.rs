@@ -1,4 +1,4 @@
-//! Serves the metrics and the health over HTTP, on a thread that takes no time from the executors.
+//! Serves the metrics and the health probes over HTTP, on a dedicated thread, so that scrapes take no time from the executors.
 //!
 //! A connection carries one request, whose body is not read. The limits below bound the cost of
 //! slow or hostile clients.
@@ -28,25 +28,25 @@ use crate::server::own_host::is_private;
 use crate::server::shared::Shared;
 use crate::service::Probe;
 
-/// The most open connections. One more closes the oldest, so that scrapes succeed during a flood.
+/// The maximum number of open connections. A new connection beyond it closes the oldest, so that scrapes succeed during a flood.
 const MAX_CONNECTIONS: usize = 64;
 
-/// The longest head of a request.
+/// The maximum size of a request's head (request line and headers).
 const MAX_HEAD_BYTES: usize = 16 << 10;
 
 /// The longest time for a client to send the head of its request.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The longest time of a connection, until the client has read its response.
+/// The maximum lifetime of a connection, including the time for the client to read the response.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The pause after a failed accept. The usual cause is a lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Returns the response for a path.
+/// A function that returns the HTTP response for a request path.
 type Responder = Arc<dyn Fn(&str) -> prometheus::Result<Response<String>> + Send + Sync>;
 
-/// Serves the metrics at `addr` and the server's further addresses, on a separate thread, until the process ends.
+/// Serves the metrics on a separate thread until the process ends, at `addr` and at the same port of the server's other addresses.
 pub(in crate::server) fn serve(
     metrics: Arc<Metrics>,
     shared: Arc<Shared>,
@@ -59,7 +59,7 @@ pub(in crate::server) fn serve(
     )
 }
 
-/// Serves the result of `text` at every path, for a process that is no server.
+/// Serves the result of `text` at every path. Used by processes other than servers, such as the archiver.
 ///
 /// # Errors
 /// When the address cannot be bound.
@@ -77,7 +77,7 @@ fn listen(addr: SocketAddr, host: HostAddresses, respond: Responder) -> io::Resu
         let connections = RefCell::default();
         let accept = |listener| accept_all(listener, &connections, &respond);
 
-        // Scrapers show no certificate, so a server of a private network adds no public address for them.
+        // The metrics need no client certificate. So if `addr` is private, the server's public addresses are not opened for them.
         let is_open = |ip| is_private(ip) || !is_private(addr.ip());
         let further = host.serve_further_if(addr, is_open, |addr| bind(addr).map(accept));
         runtime.block_on(or(further, accept(listener)));
@@ -92,7 +92,7 @@ fn bind(addr: SocketAddr) -> io::Result<TcpListener> {
     TcpListener::from_std(socket.into())
 }
 
-/// Accepts connections for ever. All listeners share the open `connections`.
+/// Accepts connections forever. `connections` has the open connections of all listeners, which share one limit.
 async fn accept_all(
     listener: TcpListener,
     connections: &RefCell<VecDeque<JoinHandle<()>>>,
@@ -103,7 +103,7 @@ async fn accept_all(
             Ok((stream, _)) => {
                 let connection = tokio::spawn(serve_connection(stream, Arc::clone(respond)));
                 admit(&mut connections.borrow_mut(), connection);
-                // During a flood, the connection begins before others can take its place.
+                // Let the new connection run first. During a flood, later connections could otherwise evict it before it starts.
                 yield_now().await;
             }
             Err(error) => {
@@ -114,6 +114,7 @@ async fn accept_all(
     }
 }
 
+/// Adds `new` to the open connections, and aborts the oldest one if the limit is reached.
 fn admit(connections: &mut VecDeque<JoinHandle<()>>, new: JoinHandle<()>) {
     connections.retain(|connection| !connection.is_finished());
     if connections.len() >= MAX_CONNECTIONS
@@ -153,6 +154,7 @@ fn respond(
         }
         return Ok(response);
     }
+
     if path != "/metrics" {
         let hint = "the metrics are at /metrics, the health at /health/readiness, /health/liveness and \
                     /health/startup\n";
@@ -160,6 +162,7 @@ fn respond(
         *hint.status_mut() = StatusCode::NOT_FOUND;
         return Ok(hint);
     }
+
     metrics.text().map(metrics_response)
 }
 

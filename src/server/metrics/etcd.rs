@@ -1,4 +1,4 @@
-//! Adds the series that the alerts and dashboards for etcd read.
+//! Exports metrics under etcd's names, so that alerts and dashboards written for etcd keep working.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -12,7 +12,7 @@ use crate::replica::{Replica, Role};
 use crate::service::{Api, CallId, ETCD_VERSION, Method, Service, Shape};
 use crate::types::{NodeId, Term};
 
-/// The series that are copied at each scrape, and etcd's name for each.
+/// The mökv metrics that are also exported under an etcd name, as pairs of both names. They are copied at each scrape.
 pub(super) const COPIES: [(&str, &str); 17] = [
     ("mokv_raft_has_leader", "etcd_server_has_leader"),
     ("mokv_raft_leader_changes_total", "etcd_server_leader_changes_seen_total"),
@@ -64,7 +64,7 @@ impl EtcdMetrics {
         raise(&self.etcd_debugging_mvcc_db_compaction_keys_total, counts.freed_versions);
     }
 
-    /// Returns all series of etcd, given those of mökv.
+    /// Returns all metrics with etcd's names: copies of those in `own`, which are mökv's, and the ones that exist only for etcd.
     pub(super) fn gather(&self, own: &[MetricFamily]) -> Vec<MetricFamily> {
         let copies = COPIES.iter().filter_map(|(source, name)| {
             let mut copy = own.iter().find(|family| family.name() == *source)?.clone();
@@ -77,7 +77,7 @@ impl EtcdMetrics {
     }
 }
 
-/// Returns the method, the service and the type under which etcd counts a call, if it serves that.
+/// Returns etcd's labels `grpc_method`, `grpc_service` and `grpc_type` for `method`, or `None` if etcd's API has no such method.
 pub(super) fn call_labels(method: Method) -> Option<[&'static str; 3]> {
     let (service, name) = method.path()[1..].split_once('/')?;
     let kind = match method.row().shape {
@@ -88,7 +88,7 @@ pub(super) fn call_labels(method: Method) -> Option<[&'static str; 3]> {
     (method.row().api == Api::Etcd).then_some([name, service, kind])
 }
 
-/// Replaces the labels of a call by those of etcd.
+/// Replaces the labels `method` and `code` by etcd's gRPC labels. Returns `None` for a method that etcd's API lacks.
 fn relabel(mut metric: Metric) -> Option<Metric> {
     let mut labels = Vec::new();
     for label in metric.take_label() {
@@ -100,6 +100,7 @@ fn relabel(mut metric: Metric) -> Option<Metric> {
             labels.extend(["grpc_method", "grpc_service", "grpc_type"].into_iter().zip(values));
         }
     }
+
     let pair = |(name, value): (&str, String)| {
         let mut pair = LabelPair::default();
         pair.set_name(name.to_owned());
@@ -110,7 +111,7 @@ fn relabel(mut metric: Metric) -> Option<Metric> {
     Some(metric)
 }
 
-/// Returns Go's name of a status code.
+/// Converts a gRPC status code to its spelling in Go, such as `NOT_FOUND` to `NotFound`.
 fn code_name(code: &str) -> String {
     match code {
         "OK" => code.to_owned(),
@@ -119,7 +120,7 @@ fn code_name(code: &str) -> String {
     }
 }
 
-/// The traffic with each peer since the last publication.
+/// The traffic with each peer since the counts were last added to the metrics.
 #[derive(Default)]
 pub(in crate::server) struct PeerTally(RefCell<BTreeMap<NodeId, PeerCounts>>);
 
@@ -128,9 +129,9 @@ pub(in crate::server) struct PeerCounts {
     pub(in crate::server) received_bytes: u64,
     pub(in crate::server) sent_bytes: u64,
     pub(in crate::server) failures: u64,
-    /// The member id, once it has series.
+    /// The peer's member id in hex, used as the label of its series. Empty until the first publication.
     label: String,
-    /// The number of the last probe whose round trip was counted.
+    /// The sequence number of the last gossip probe whose round trip was recorded, so that none is recorded twice.
     probe: Option<u32>,
     /// The term and the time of the last heartbeat.
     heartbeat: Option<(Term, u64)>,
@@ -138,7 +139,7 @@ pub(in crate::server) struct PeerCounts {
 }
 
 impl PeerCounts {
-    /// Notes a heartbeat to the peer. As in etcd, it is late two intervals after the last one.
+    /// Records a heartbeat to the peer. As in etcd, it counts as late if more than two intervals have passed since the previous one in the same term.
     pub(in crate::server) fn heartbeat(&mut self, term: Term, interval_ms: u64, now_ms: u64) {
         if let Some((last_term, last_ms)) = self.heartbeat.replace((term, now_ms))
             && last_term == term
@@ -163,6 +164,7 @@ impl PeerTally {
             if is_member && counts.label.is_empty() {
                 counts.label = format!("{:x}", replica.member_id(*peer));
             }
+
             let late_heartbeats = std::mem::take(&mut counts.late_heartbeats);
             etcd.etcd_server_heartbeat_send_failures_total.inc_by(late_heartbeats);
 
@@ -177,6 +179,7 @@ impl PeerTally {
                     false => _ = series.remove_label_values(&label),
                 }
             }
+
             if !is_member {
                 _ = round_trips.remove_label_values(&label);
             } else if let Some((probe, took_ms)) = replica.gossip().last_round_trip(*peer)

@@ -1,13 +1,13 @@
 //! Exports metrics in Prometheus' text format at `/metrics`.
 //!
 //! ```text
-//!  table     name, type, labels and help text of every metric
-//!  rpc       calls and connections      counted on each executor, published 4 times a second
-//!  refusals  calls without capacity     counted and logged when they fail
-//!  replica   Raft, gossip and storage   read 4 times a second; actions counted when executed
-//!  system    process and disk space     measured at each scrape
-//!  etcd      the series of etcd         copied at each scrape, or counted beside the others
-//!  endpoint  the HTTP server
+//!  table       name, type, labels and help text of every metric
+//!  rpc         calls and connections        counted on each executor, published every 250 ms
+//!  rejections  calls rejected for capacity  counted and logged when they fail
+//!  replica     Raft, gossip and storage     read every 250 ms; actions counted when executed
+//!  system      process and disk space       measured at each scrape
+//!  etcd        metrics with etcd's names    copied at each scrape, or counted separately
+//!  endpoint    the HTTP server
 //! ```
 //!
 //! The replica contains no metrics: they are derived from its status and its actions.
@@ -42,7 +42,7 @@ use table::EtcdMetrics;
 /// The interval at which the executors' counts and the replica's status are published.
 pub(super) const PUBLISH_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Returns each metric of a server but those of etcd, for the manual.
+/// Returns all metrics of a server except those with etcd's names. The manual's table of metrics is generated from them.
 #[must_use]
 pub fn all_metrics() -> Vec<Box<dyn Collector>> {
     Metrics::new(Path::new(""), false).into_collectors()
@@ -55,7 +55,7 @@ impl Metrics {
         let metrics = Metrics::register(data_dir.to_owned(), Default::default(), etcd);
         metrics.mokv_build_info.with_label_values(&[env!("CARGO_PKG_VERSION")]).set(1);
         metrics.set_start_time();
-        // All series exist from the start: one that begins at 1 has no rate in Prometheus.
+        // Create all series with the value 0. Prometheus sees no increase for a counter that first appears with the value 1.
         for failure in Failure::VARIANTS {
             let reason = <&str>::from(failure);
             metrics.mokv_raft_proposals_failed_total.with_label_values(&[reason]);

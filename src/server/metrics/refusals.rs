@@ -1,4 +1,4 @@
-//! Counts the calls and watches that are refused for lack of capacity, and logs their clients at a bounded rate.
+//! Counts the calls and watches that are rejected for lack of capacity, and logs their clients at a bounded rate.
 
 use std::cell::RefCell;
 use std::time::Instant;
@@ -13,7 +13,7 @@ use crate::service::{Error, Method, Overload, Source};
 
 const PREFIX_QUOTA: &str = "prefix_quota";
 
-/// The refusals of one executor.
+/// Counts and logs the calls that one executor rejects for lack of capacity.
 pub(in crate::server) struct Refusals {
     counters: IntCounterVec,
     log: RefCell<FailureLog>,
@@ -30,7 +30,7 @@ impl Refusals {
         Refusals { counters, log: RefCell::default() }
     }
 
-    /// Records the failure of a call, if it is such a refusal.
+    /// Counts and logs a failed call if `error` is a lack of capacity. Ignores other errors.
     pub(in crate::server) fn record(&self, method: Method, source: &Source, error: &Error) {
         let Some(cause) = cause(error) else { return };
         self.counters.with_label_values(&[cause]).inc();

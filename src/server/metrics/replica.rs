@@ -16,8 +16,7 @@ use crate::storage::{BlockWrite, DiskOp, FileName};
 use crate::store::QuotaUse;
 use crate::types::{Configuration, NodeId, Timing};
 
-/// A voter that has not answered the leader for this time counts as failed. This is many
-/// heartbeats, but less than an operator's reaction time.
+/// A voter that has not responded to the leader for this long counts as failed in `mokv_raft_failures_tolerated`. It spans many heartbeats, but is less than an operator's reaction time.
 const SILENT_AFTER_MS: u64 = 5_000;
 
 impl Metrics {
@@ -34,7 +33,7 @@ impl Metrics {
         }
     }
 
-    /// Counts the requests that the replica has served.
+    /// Counts the committed writes in a response of the replica.
     pub(in crate::server) fn count_answer<R>(&self, answer: &Answer<R>) {
         if let Answer::Written(writes) = answer {
             self.mokv_raft_proposals_committed_total.inc_by(writes.len() as u64);
@@ -70,7 +69,7 @@ impl Metrics {
         }
     }
 
-    /// Counts a durable write (of the log, of term and vote, or of the identity), or one of a snapshot.
+    /// Records the duration of a completed disk op: a durable write (log, term and vote, or identity), or a write to a snapshot.
     pub(in crate::server) fn count_write(&self, op: &DiskOp, took: Duration) {
         if let DiskOp::WriteDurable(write) = op
             && write.file != FileName::LogEnd
@@ -86,9 +85,9 @@ impl Metrics {
         }
     }
 
-    /// Updates the metrics from the replica's status at `now_ms` of its clock.
+    /// Updates the gauges and counters from the replica's status. `now_ms` is the time on the replica's clock.
     pub(in crate::server) fn observe(&self, service: &Service, now_ms: u64) {
-        // An executor does not wait for a scrape. The next update follows soon.
+        // Skip this update if a scrape holds the lock. The executor must not block, and the next update follows soon.
         let Ok(mut shown_quotas) = self.gauges.try_lock() else { return };
         let replica = service.replica();
         let status = replica.status();
@@ -155,7 +154,7 @@ impl Metrics {
         self.mokv_slow.with_label_values(&["link"]).set(slowness.link.is_some().into());
     }
 
-    /// Updates the gauges of the store. They have no value while it is being recovered.
+    /// Updates the gauges of the store. While the store is being recovered, `contents` is `None`, and scrapes omit these gauges.
     fn observe_contents(&self, contents: Option<Contents>, is_auth_enabled: bool) {
         let Contents { revision, compacted, keys, payload_bytes, leases } =
             contents.unwrap_or_default();
@@ -171,7 +170,7 @@ impl Metrics {
         }
     }
 
-    /// Updates the gauges of the prefixes whose quota or use has changed since `shown`.
+    /// Updates the gauges of the prefixes whose quota or usage differs from `shown`, the values that were last exported.
     fn observe_quotas(&self, shown: &mut Vec<QuotaUse>, quotas: &[QuotaUse]) {
         if !shown.iter().map(|it| &it.prefix).eq(quotas.iter().map(|it| &it.prefix)) {
             self.mokv_prefix_size_bytes.reset();
@@ -194,7 +193,7 @@ impl Metrics {
         self.mokv_raft_members.with_label_values(&["voter"]).set(voters.len() as i64);
         self.mokv_raft_members.with_label_values(&["learner"]).set(learners.len() as i64);
 
-        // These have values on the leader only, and only for present members.
+        // Only the leader exports these gauges. Resetting them removes the series of former members, and all series on a follower.
         self.mokv_raft_failures_tolerated.reset();
         self.mokv_raft_follower_lag_entries.reset();
         self.mokv_raft_follower_contact_age_seconds.reset();
@@ -212,7 +211,7 @@ impl Metrics {
         }
     }
 
-    /// Counts the terms since the last call as elections. The term at startup does not count.
+    /// Updates the term gauge, and counts each term since the last call as an election. The term at startup does not count.
     fn observe_term(&self, term: i64) {
         let gauge = self.mokv_raft_term.with_label_values::<&str>(&[]);
         let last = gauge.get();
@@ -228,13 +227,12 @@ fn show(gauge: &IntGaugeVec, value: u64) {
     gauge.with_label_values::<&str>(&[]).set(value as i64);
 }
 
-/// Raises a counter to a count that is kept elsewhere.
+/// Advances `counter` to `count`, a total that is maintained elsewhere.
 pub(super) fn raise(counter: &IntCounter, count: u64) {
     counter.inc_by(count - counter.get());
 }
 
-/// Returns how many more voters may fail before a half of the configuration loses its majority.
-/// Negative if a half has no majority now.
+/// Returns how many more voters may fail before the cluster loses its majority, or a negative number if it already has. In a joint configuration, the weaker half decides.
 fn failures_tolerated(configuration: &Configuration, answers: impl Fn(NodeId) -> bool) -> i64 {
     let Configuration { voters, outgoing, .. } = configuration;
     let halves = [voters, outgoing].into_iter().filter(|half| !half.is_empty());
@@ -245,7 +243,7 @@ fn failures_tolerated(configuration: &Configuration, answers: impl Fn(NodeId) ->
     halves.map(spare).min().unwrap_or(0)
 }
 
-/// Returns whether a voter has answered the leader recently. The leader itself counts.
+/// Returns whether a voter has responded to the leader recently. The leader itself counts as responsive.
 fn answers(raft: &Status<'_>, id: NodeId, now_ms: u64) -> bool {
     let is_recent = |peer: &PeerStatus| now_ms < peer.last_contact_ms + SILENT_AFTER_MS;
     id == raft.id || raft.progress.get(&id).is_some_and(is_recent)

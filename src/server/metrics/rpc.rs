@@ -1,7 +1,6 @@
 //! Counts the clients' calls and measures their duration.
 //!
-//! Each executor counts without atomics, and adds its counts to the shared metrics 4 times a
-//! second.
+//! Each executor counts without atomics, and adds its counts to the shared metrics 4 times per second.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -18,32 +17,33 @@ use crate::replica::{Bucket, Traffic};
 use crate::rpc::client::{CallEnd, Observer};
 use crate::service::{Encode, Error, Method, Response, Shape, Source};
 
-/// The calls that the console plots as reads, and as writes.
+/// The methods that the web console plots as reads.
 const READS: [Method; 5] =
     [Method::Get, Method::List, Method::Range, Method::RangeStream, Method::ListKeys];
+/// The methods that the web console plots as writes.
 const WRITES: [Method; 6] =
     [Method::Set, Method::Delete, Method::Put, Method::DeleteRange, Method::Txn, Method::PutTtl];
 
-/// The counts of one executor.
+/// One executor's local counters for client calls.
 pub(in crate::server) struct RpcTally {
     metrics: Arc<Metrics>,
-    /// Indexed by the method: a counter for each end of a call.
+    /// The number of finished calls, indexed by method, with one counter for each way that a call can end.
     requests: Vec<Vec<(CallEnd, LocalIntCounter)>>,
-    /// Indexed by the method. `None` for calls that last as long as the client wants.
+    /// The call durations, indexed by method. `None` for streams that last as long as the client wants.
     durations: Vec<Option<LocalHistogram>>,
-    /// Indexed by the method. `None` without etcd's series for it.
+    /// The counters for etcd's gRPC metrics, indexed by method. `None` if those metrics are off, or etcd lacks the method.
     of_etcd: Vec<Option<EtcdCounts>>,
-    /// `None` without etcd's series.
+    /// The counter for `etcd_mvcc_range_total`. `None` if etcd's metrics are off.
     ranges: Option<LocalIntCounter>,
     /// The bytes that were received and sent since the last publication.
     moved_bytes: Cell<(u64, u64)>,
-    /// The change of the calls in flight since the last publication.
+    /// The net change in the number of calls in flight since the last publication.
     in_flight: Cell<i64>,
     pipelined: LocalIntCounter,
     refusals: Refusals,
 }
 
-/// The counts of one method in etcd's series.
+/// The local counters of one method for etcd's gRPC metrics.
 struct EtcdCounts {
     started: LocalIntCounter,
     received: LocalIntCounter,
@@ -68,7 +68,7 @@ impl EtcdCounts {
 }
 
 impl RpcTally {
-    /// Creates the counts of one executor.
+    /// Creates the counters for one executor.
     pub(in crate::server) fn new(metrics: &Arc<Metrics>) -> RpcTally {
         let requests = |method: &Method| {
             let counter = |end: CallEnd| {
@@ -83,6 +83,7 @@ impl RpcTally {
             (!method.is_endless()).then(|| histogram().local())
         };
         let of_etcd = |method: &Method| EtcdCounts::new(metrics.etcd.as_ref()?, *method);
+
         RpcTally {
             of_etcd: Method::VARIANTS.iter().map(of_etcd).collect(),
             ranges: metrics.etcd.as_ref().map(|etcd| etcd.etcd_mvcc_range_total.local()),
@@ -112,7 +113,7 @@ impl RpcTally {
 }
 
 impl Metrics {
-    /// Returns the reads and writes of keys that all executors have published.
+    /// Returns the total numbers of reads and writes, by duration, that all executors have published so far. The web console plots them.
     pub(in crate::server) fn traffic(&self, at_ms: u64) -> Traffic {
         let reads = self.calls_by_duration(&READS);
         let writes = self.calls_by_duration(&WRITES);
@@ -124,7 +125,7 @@ impl Metrics {
         Traffic { at_ms, buckets: CALL_BOUNDS.iter().enumerate().map(bucket).collect() }
     }
 
-    /// Returns the number of calls in each bucket. The last one also has the slower calls.
+    /// Returns the number of calls of `methods` in each duration bucket, not cumulated. The last bucket also includes all slower calls.
     fn calls_by_duration(&self, methods: &[Method]) -> [u64; CALL_BOUNDS.len()] {
         let mut counts = [0; CALL_BOUNDS.len()];
         for method in methods {
@@ -157,7 +158,9 @@ impl Observer for RpcTally {
         self.in_flight.update(|calls| calls + 1);
         if let Some(counts) = &self.of_etcd[method as usize] {
             counts.started.inc();
-            counts.received.inc_by(u64::from(method.row().shape != Shape::Duplex));
+            if method.row().shape != Shape::Duplex {
+                counts.received.inc();
+            }
         }
     }
 
@@ -191,9 +194,13 @@ impl Observer for RpcTally {
         if let Some(ranges) = &self.ranges
             && end == CallEnd::Succeeded
         {
-            ranges.inc_by(u64::from(READS.contains(&method)));
-            if let Some(counts) = &self.of_etcd[method as usize] {
-                counts.sent.inc_by(u64::from(has_one_response(method)));
+            if READS.contains(&method) {
+                ranges.inc();
+            }
+            if let Some(counts) = &self.of_etcd[method as usize]
+                && has_one_response(method)
+            {
+                counts.sent.inc();
             }
         }
     }

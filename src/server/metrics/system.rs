@@ -1,4 +1,4 @@
-//! Measures the process and its disk.
+//! Measures the resource usage of the process (CPU, memory, file descriptors) and the space on its disk.
 //!
 //! The `prometheus` crate can export the process, too, but it counts CPU time in whole seconds: too
 //! coarse for the rate of a server that is nearly idle.
@@ -21,7 +21,7 @@ impl Metrics {
         self.process_start_time_seconds.set(now.as_secs_f64());
     }
 
-    /// Updates the busy time of an executor. Call it on that executor.
+    /// Updates the busy time of an executor. Must be called on that executor, because it reads the calling thread's CPU clock.
     pub(in crate::server) fn measure_executor(&self, executor: usize) {
         let busy = self.mokv_executor_busy_seconds_total.with_label_values(&[executor.to_string()]);
         follow_clock(&busy, ClockId::ThreadCPUTime);
@@ -35,20 +35,24 @@ impl Metrics {
         ] {
             counter.inc_by(spool.dropped_lines().saturating_sub(counter.get()));
         }
+
         follow_clock(&self.process_cpu_seconds_total, ClockId::ProcessCPUTime);
-        // The first two fields are the mapped and the resident pages.
+
+        // The first two fields of `statm` are the numbers of mapped and of resident pages.
         let statm = fs::read_to_string("/proc/self/statm").unwrap_or_default();
         let page_bytes = rustix::param::page_size() as i64;
         let gauges = [&self.process_virtual_memory_bytes, &self.process_resident_memory_bytes];
         for (gauge, pages) in gauges.into_iter().zip(statm.split(' ').flat_map(str::parse::<i64>)) {
             gauge.set(pages * page_bytes);
         }
+
         if let Ok(count) = count_open_files() {
             self.process_open_fds.set(count as i64);
         }
         if let Some(most) = getrlimit(Resource::Nofile).current {
             self.process_max_fds.set(most as i64);
         }
+
         if let Ok(disk) = rustix::fs::statvfs(&self.data_dir) {
             self.mokv_disk_size_bytes.set((disk.f_blocks * disk.f_frsize) as i64);
             self.mokv_disk_available_bytes.set((disk.f_bavail * disk.f_frsize) as i64);
@@ -56,8 +60,7 @@ impl Metrics {
     }
 }
 
-/// Counts the descriptors of this process. A listing takes a microsecond for each connection, on the executor that
-/// serves the scrape. It is needed only before Linux 6.2, where the size of their directory is 0.
+/// Counts the open file descriptors of this process. Since Linux 6.2, the count is the size of `/proc/self/fd`. Older kernels report 0 there, so the directory is listed, which costs the executor that serves the scrape a microsecond per connection.
 fn count_open_files() -> io::Result<u64> {
     match fs::metadata(DESCRIPTORS)?.len() {
         0 => Ok(fs::read_dir(DESCRIPTORS)?.count() as u64),
@@ -65,7 +68,7 @@ fn count_open_files() -> io::Result<u64> {
     }
 }
 
-/// Advances a counter to the seconds of a clock.
+/// Advances `counter` to the current reading of `clock`, in seconds.
 fn follow_clock(counter: &Counter, clock: ClockId) {
     let time = clock_gettime(clock);
     let seconds = time.tv_sec as f64 + time.tv_nsec as f64 / 1e9;
@@ -97,7 +100,7 @@ mod tests {
         let metrics = Metrics::new(&std::env::temp_dir(), false);
         let files = Vec::from_iter((0..FILES).map(|_| fs::File::open("/dev/null").unwrap()));
 
-        // A listing allocates the name of each entry.
+        // Listing the directory would allocate a name for each entry, so few allocations prove that it was not listed.
         let allocations = allocation_counter::measure(|| metrics.measure_system()).count_total;
         assert!(allocations < 20, "{allocations} allocations");
         assert!(metrics.process_open_fds.get() >= files.len() as i64);

@@ -10,24 +10,22 @@ use crate::server::data_dir::{LOCK_FILE, LockError, has_data, home_of, lock, was
 use crate::server::disk::{self, FREE_INODES, closest_existing};
 use crate::server::settings::Settings;
 
-/// The advice for a data directory that does not last. Under systemd's `PrivateTmp=`, even a stop deletes it, so the
-/// data must leave through the running server.
+/// The advice for a data directory on temporary storage. The data must be saved through the running server, because under systemd's `PrivateTmp=` even a stop deletes the directory.
 const KEEP_DATA: &str = "before this server stops, pause all writes and run `mokv snapshot save FILE`; \
     then set --data-dir to a lasting directory, and restore FILE there (docs/reference/configuration.md#the-data-directory)";
 
 const NAME: &str = "data directory";
 pub(super) const DISK_SPACE: &str = "disk space";
-/// The free space below which the check warns: some log segments and a small snapshot.
+/// The free space below which the check warns. It is enough for some log segments and a small snapshot.
 const COMFORTABLE_BYTES: u64 = 256 << 20;
-/// The free inodes below which it warns: the files of a new member, and some log segments.
+/// The number of free inodes below which the check warns. It is enough for the files of a new member and some log segments.
 const COMFORTABLE_INODES: u64 = 32;
 /// Filesystems that lose their data at a reboot: `TMPFS_MAGIC`, `RAMFS_MAGIC`.
 const VOLATILE_FILE_SYSTEMS: [i64; 2] = [0x0102_1994, 0x8584_58f6];
 
 /// Fails if no data directory is set.
 ///
-/// Up to 0.10.0, such a server kept its data in the temporary directory. If that data is there, the advice is
-/// to move it, because the member would start empty in any other directory.
+/// Releases up to 0.10.0 defaulted to the temporary directory. If a member's data is still there, the advice is to move it, because the member would start empty in any other directory.
 #[must_use]
 pub fn check_data_dir_is_set(settings: &Settings) -> Option<Check> {
     if settings.has_data_dir() {
@@ -50,13 +48,13 @@ pub fn check_data_dir_is_set(settings: &Settings) -> Option<Check> {
     ))
 }
 
-/// Checks `dir` without creating it: the right user could not use a directory of the wrong user.
+/// Checks that `dir` is usable and has free space. Does not create it: if the check runs as another user than the server, the server could not use the new directory.
 pub(super) fn check(dir: &Path, occasion: Occasion) -> [Check; 2] {
     let existing = closest_existing(dir);
     [check_usable(dir, existing, occasion), check_room(existing)]
 }
 
-/// Warns if few files can be created in `dir`. `df` then still shows free space.
+/// Warns if the filesystem of `dir` has few free inodes. That is easy to miss, because `df` still shows free space.
 pub(super) fn check_inodes(dir: &Path) -> Option<Check> {
     let free = disk::free_inodes(dir).filter(|free| *free < COMFORTABLE_INODES)?;
     Some(Check::warn("inodes", format!("{free} inodes are free at {}", dir.display()), FREE_INODES))
@@ -69,8 +67,9 @@ fn check_usable(dir: &Path, existing: &Path, occasion: Occasion) -> Check {
         let allowed = access(folder, Access::WRITE_OK | Access::EXEC_OK);
         allowed.map_err(|error| LockError::not_writable(folder, &error.into()))
     };
+
     let usable = if home.join(LOCK_FILE).exists() {
-        // A server that could only overwrite its files would stop at the end of its segment.
+        // Also require the permission to create files. A server that can only overwrite its files would stop when its log segment is full.
         match lock(dir, &home) {
             Err(error) if !(error.is_in_use && occasion == Occasion::Restart) => Err(error),
             _ => may_create_in(&home),
@@ -78,6 +77,7 @@ fn check_usable(dir: &Path, existing: &Path, occasion: Occasion) -> Check {
     } else {
         may_create_in(existing)
     };
+
     match usable {
         Ok(()) if existing == dir && occasion == Occasion::Restart => {
             Check::ok(NAME, format!("{} is writable", dir.display()))
@@ -98,6 +98,7 @@ fn check_room(dir: &Path) -> Check {
             return Check::warn(DISK_SPACE, cause, "see whether the disk is healthy");
         }
     };
+
     let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     if dir.canonicalize().is_ok_and(|dir| is_in_private_tmp(&dir, &mounts)) {
         let cause =
@@ -111,6 +112,7 @@ fn check_room(dir: &Path) -> Check {
             KEEP_DATA,
         );
     }
+
     let Some(free_bytes) = disk::free_bytes(dir) else {
         return Check::ok(DISK_SPACE, "the filesystem reports no size");
     };

@@ -1,6 +1,6 @@
-//! Reports the formats of a data directory and of this program.
+//! Reports the file format versions of a data directory, and those that this program can read.
 //!
-//! Only `mokv doctor` and `mokv recover` run this check. A starting server finds the same faults in recovery.
+//! Only `mokv doctor` and `mokv recover` run this check. A starting server does not need it, because it detects the same faults when it recovers its files.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -53,7 +53,7 @@ fn describe(dir: &Path) -> Result<Check, RecoveryError> {
     Ok(Check::ok(NAME, format!("{versions}; intact")))
 }
 
-/// Reads all files in `dir` that a start needs. Returns whether there are any.
+/// Reads and verifies all files in `dir` that a start needs. Returns whether there are any.
 pub(super) fn verify(dir: &Path) -> Result<bool, RecoveryError> {
     let disk = StdDisk::new(&data_dir::home_of(dir));
     Ok(storage::verify(&disk)?.is_some())

@@ -1,4 +1,4 @@
-//! Checks that the disk takes each kind of operation, through the code that a server uses.
+//! Checks that the disk supports each kind of operation that a server needs, using the server's own I/O code.
 
 use std::io::{self, ErrorKind};
 use std::path::Path;
@@ -14,7 +14,7 @@ use crate::storage::{BLOCK_BYTES, BlockWrite, DiskOp, FileName};
 
 const NAME: &str = "disk io";
 
-/// Works in a temporary directory on the filesystem of `data_dir`.
+/// Runs the check in a temporary directory on the filesystem of `data_dir`.
 pub(super) fn check(data_dir: &Path, io: Io) -> Check {
     let dir = closest_existing(data_dir).join(format!(".mokv-doctor-{}", process::id()));
     let result = runtime::private::dir().create(&dir).and_then(|()| {
@@ -24,7 +24,7 @@ pub(super) fn check(data_dir: &Path, io: Io) -> Check {
     match result {
         Ok(took) => Check::ok(NAME, format!("a durable write took {took:.1?} and was read back")),
         Err(error) => {
-            // A server starts on a full disk, so that keys can be deleted.
+            // A full disk is only a warning: a server starts on it, so that keys can be deleted.
             let is_full = error.kind() == ErrorKind::StorageFull;
             let outcome = if is_full { Outcome::Warn } else { Outcome::Fail };
             let fix = remedy(&dir, &error).unwrap_or("choose another --data-dir");
@@ -33,7 +33,7 @@ pub(super) fn check(data_dir: &Path, io: Io) -> Check {
     }
 }
 
-/// Returns the duration of a durable write.
+/// Creates, renames, writes, reads and removes a file in `dir`. Returns the duration of a durable write.
 async fn exercise(dir: &Path) -> io::Result<Duration> {
     let disk = DataDir::open(dir)?;
     let spare = FileName::Spare(0);
@@ -43,19 +43,23 @@ async fn exercise(dir: &Path) -> io::Result<Duration> {
     let parts = vec![block.clone()];
     let write = BlockWrite { file, offset, parts, padded_bytes: BLOCK_BYTES, kept_bytes: 0 };
     let write = DiskOp::WriteDurable(write);
+
     disk.execute(&DiskOp::Create { file: spare, len_bytes: 2 * offset }).await?;
     disk.execute(&DiskOp::Sync { file: spare }).await?;
     disk.execute(&DiskOp::Rename { from: spare, to: file }).await?;
     disk.execute(&DiskOp::SyncDir).await?;
-    // The first write includes opening the file.
+
+    // Time the second write, because the first also opens the file.
     disk.execute(&write).await?;
     let started = Instant::now();
     disk.execute(&write).await?;
     let took = started.elapsed();
-    // Snapshots are sent from offsets that are not aligned.
+
+    // Read at an unaligned offset, as the server does when it sends a snapshot.
     if disk.read_at(file, offset + 600, 1000).await? != block[600..1600] {
         return Err(io::Error::other("the disk returned other bytes than were written"));
     }
+
     disk.inspect().await?;
     disk.execute(&DiskOp::Remove { file }).await?;
     Ok(took)

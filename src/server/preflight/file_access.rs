@@ -1,8 +1,6 @@
 //! Checks that the server's user can use its files, for a `mokv doctor` that runs as root.
 //!
-//! Root passes the other checks whatever the files permit. The server's user is taken to be the owner of the
-//! data directory. A thread becomes that user and asks the kernel, so that ACLs, links and the directories
-//! above a file count as they will for the server.
+//! Root passes the other checks regardless of file permissions. The server's user is assumed to be the owner of the data directory. A thread switches to that user and calls `access(2)`, so that ACLs, symlinks and parent directories have the same effect as for the server.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -22,10 +20,10 @@ use crate::server::host::filter;
 use crate::server::settings::Settings;
 
 const NAME: &str = "file access";
-/// The most files that the warning names. A copied data directory may have hundreds.
+/// The maximum number of files that the warning lists. In a copied data directory, hundreds may be inaccessible.
 const MAX_NAMED_FILES: usize = 8;
 
-/// The files of a server that its [`Settings`] do not name.
+/// The files that a server uses but that are not in its [`Settings`].
 #[derive(Debug, Default)]
 pub struct OtherFiles {
     /// The config files.
@@ -36,20 +34,19 @@ pub struct OtherFiles {
 
 #[derive(Debug, PartialEq, Eq)]
 struct User {
-    /// The name, or the id of a user without one.
+    /// The user's name, or the numeric id if the user has no account.
     name: String,
     uid: u32,
     gid: u32,
     groups: Vec<u32>,
 }
 
-/// Warns of the files that the owner of the data directory cannot use. Returns `None` unless this process is
-/// root and that owner is not.
+/// Warns of the files that the owner of the data directory cannot use. The check runs only if this process is root and the owner is another user; otherwise the result is `None`.
 #[must_use]
 pub fn check_file_access(settings: &Settings, others: &OtherFiles) -> Option<Check> {
     let dir = settings.has_data_dir().then(|| closest_existing(&settings.data_dir))?;
     let owner = dir.metadata().ok().filter(|it| it.uid() != 0 && geteuid().is_root())?;
-    // A static program cannot load the NSS modules that may know further users.
+    // Parse the files directly. A statically linked program cannot load NSS modules, so users from LDAP and the like are not found.
     let read = |path| fs::read_to_string(path).unwrap_or_default();
     let user = User::find(owner.uid(), owner.gid(), &read("/etc/passwd"), &read("/etc/group"));
 
@@ -76,7 +73,7 @@ pub fn check_file_access(settings: &Settings, others: &OtherFiles) -> Option<Che
     Some(Check::warn(NAME, format!("{who} cannot {}", denied.join(", or ")), fix))
 }
 
-/// Returns the files and directories that a server opens, each once, with the rights that it needs.
+/// Returns the files and directories that a server opens, without duplicates, each with the access that the server needs.
 fn needs(settings: &Settings, others: &OtherFiles) -> Vec<(PathBuf, Access)> {
     let mut read = others.configs.clone();
     for tls in settings.network.client_tls.iter().chain(&settings.network.peer_tls) {
@@ -88,7 +85,7 @@ fn needs(settings: &Settings, others: &OtherFiles) -> Vec<(PathBuf, Access)> {
     read.extend(jwt_keys.flatten().cloned());
     let mut needs = Vec::from_iter(read.into_iter().map(|path| (path, Access::READ_OK)));
 
-    // A server creates a missing log. If its directory is missing too, systemd may create that.
+    // The server creates a missing log file, so it needs write access to the directory. A missing directory is not reported, because systemd may create it.
     for log in others.log.iter().chain([&settings.audit_log]) {
         match log.parent() {
             Some(dir) if !log.exists() => {
@@ -117,13 +114,13 @@ fn needs(settings: &Settings, others: &OtherFiles) -> Vec<(PathBuf, Access)> {
     unique
 }
 
-/// Returns whether a path such as `/dev/stdout` names a stream of this process. The server has others.
+/// Returns whether `path` names a stream of this process, such as `/dev/stdout`. These are not checked, because the server has its own streams.
 fn is_stream(path: &Path) -> bool {
     path.parent().is_some_and(|dir| dir == Path::new("/dev") || dir == Path::new("/dev/fd"))
 }
 
 impl User {
-    /// Returns the owner of a directory with these ids, from the texts of `/etc/passwd` and `/etc/group`.
+    /// Looks up the user `uid` and its groups in the contents of `/etc/passwd` and `/etc/group`. `dir_gid` is the group of the data directory.
     fn find(uid: u32, dir_gid: u32, passwd: &str, group: &str) -> User {
         let account = passwd.lines().find_map(|line| match Vec::from_iter(line.split(':'))[..] {
             [name, _, id, gid, ..] if id.parse() == Ok(uid) => Some((name, gid.parse().ok()?)),
@@ -137,12 +134,12 @@ impl User {
             [_, _, id, members] if members.split(',').any(|it| it == name) => id.parse().ok(),
             _ => None,
         });
-        // systemd gives the directory the unit's `Group=`. The group root is only left over from a `chown USER`.
+        // systemd sets the directory's group to the unit's `Group=`, so the server is assumed to have that group. The group root does not count: it is a leftover of `chown USER`.
         let of_unit = (dir_gid != 0).then_some(dir_gid);
         User { name: name.to_owned(), uid, gid, groups: listed.chain(of_unit).collect() }
     }
 
-    /// Runs `work` on a thread that has the ids of this user. Returns `None` if this process may not do that.
+    /// Runs `work` on a thread with the user and group ids of this user. Returns `None` if this process may not switch to them.
     #[allow(unsafe_code, reason = "the C library's functions would change the ids of all threads")]
     fn run(&self, work: impl FnOnce() + Send) -> Option<()> {
         if filter::survives(&[SYS_setgroups, SYS_setresgid, SYS_setresuid]) != Ok(true) {

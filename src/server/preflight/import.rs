@@ -1,4 +1,4 @@
-//! Checks that the disk and the memory suffice for the data of etcd, even while etcd runs.
+//! Checks that the disk and the memory suffice for importing etcd's database. The check also works while etcd is running.
 
 use std::fs::File;
 
@@ -10,16 +10,16 @@ use crate::server::data_dir::StdFiles;
 use crate::server::host::machine::memory_limit_bytes;
 
 const NAME: &str = "import";
-/// A running etcd may overwrite a page during a scan.
+/// The number of attempts to scan the database. A scan may fail because a running etcd overwrites a page.
 const ATTEMPTS: usize = 3;
 
-/// The result of an import that writes nothing.
+/// The disk space and memory that an import needs, as measured by a dry run.
 struct Needs {
     disk_bytes: u64,
     memory_bytes: usize,
 }
 
-/// Reads the whole database as an import does.
+/// Reads the whole database as an import would, and compares its requirements with the free disk space and the memory limit.
 pub(super) fn check(settings: &Settings, intent: &Intent) -> Vec<Check> {
     let files = StdFiles::new(settings);
     let limit = memory_limit_bytes(settings.max_memory_bytes);

@@ -1,4 +1,4 @@
-//! Checks that the process can use io_uring, and that the kernel has the operations of glommio.
+//! Checks that the process can use io_uring, and that the kernel supports the operations that glommio needs.
 
 use std::fs::read_to_string;
 use std::io;
@@ -22,6 +22,7 @@ pub(super) fn check() -> Check {
         let fix = format!("run Linux {major}.{minor} or newer");
         return Check::fail(NAME, format!("Linux {release} is too old"), fix);
     }
+
     match passes_filter() {
         Ok(true) => {}
         Ok(false) => {
@@ -37,17 +38,17 @@ pub(super) fn check() -> Check {
             return Check::fail(NAME, cause, "let the server run a child process; see TasksMax=");
         }
     }
+
     let Err(error) = runtime::probe_uring() else {
         return Check::ok(NAME, format!("usable, Linux {release}"));
     };
-    // 0 permits all processes, 1 only some, 2 none. The file exists since Linux 6.6.
+    // In this sysctl, 0 permits io_uring for all processes, 1 only for privileged ones, and 2 for none. It exists since Linux 6.6.
     let disabled = read_to_string("/proc/sys/kernel/io_uring_disabled").unwrap_or_default();
     let (cause, fix) = explain(&error, disabled.trim(), filter::exists());
     Check::fail(NAME, cause, fix)
 }
 
-/// Returns whether the process survives the calls of io_uring. The answer is kept, because `mokv recover` checks
-/// again, and a fork would then stall a server with all its data in memory.
+/// Returns whether the seccomp filter allows the system calls of io_uring. The result is cached, because the test forks. `mokv recover` repeats the checks in a running server, and a fork would stall that server, which has all its data in memory.
 fn passes_filter() -> nix::Result<bool> {
     static PASSES: OnceLock<bool> = OnceLock::new();
     if let Some(passes) = PASSES.get() {

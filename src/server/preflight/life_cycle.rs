@@ -7,7 +7,7 @@ use crate::server::data_dir::{self, StdFiles};
 
 const NAME: &str = "life cycle";
 
-/// Fails if the directory has data of etcd that no start can use. It then gets no lock file.
+/// Fails if the directory has etcd data that the server cannot start with. This check runs before the directory is locked, so no lock file is left in it.
 pub(super) fn check_for_etcd(settings: &Settings) -> Option<Check> {
     let intent = settings.effective().intent();
     match next(&Directory::read(&StdFiles::new(settings), intent.home()).ok()?, &intent) {
@@ -20,7 +20,7 @@ pub(super) fn check_for_etcd(settings: &Settings) -> Option<Check> {
     }
 }
 
-/// Warns of data that the server does not read. A member warns too: it may have begun empty by mistake.
+/// Warns if the directory has another program's data, which the server does not read. An existing member gets the warning too, because it may have started empty by mistake.
 pub(super) fn check_for_other_data(settings: &Settings) -> Option<Check> {
     let foreign = Foreign::find(&StdFiles::new(settings))?;
     let finding = foreign.describe(&settings.data_dir.to_string_lossy());
@@ -33,7 +33,7 @@ pub(super) fn check_for_other_data(settings: &Settings) -> Option<Check> {
     ))
 }
 
-/// Verifies the files of a member, and names its state, which is read unless it is `known`. Changes nothing.
+/// Verifies the member's files, and reports the state of the directory and what the next start will do. The state is read from the disk unless it is passed as `known`. Changes nothing.
 pub(super) fn check_data(settings: &Settings, known: Option<Directory>) -> Vec<Check> {
     let formats = check_formats(&settings.data_dir);
     let intent = settings.effective().intent();
@@ -43,11 +43,12 @@ pub(super) fn check_data(settings: &Settings, known: Option<Directory>) -> Vec<C
         Ok(state) => state,
         Err(error) => return vec![formats, Check::fail(NAME, error.to_string(), "check the disk")],
     };
+
     let home = StdFiles::new(settings).path(state.home.dir());
     let say = |what: &str| format!("{state}, in {}; the next start {what}", home.display());
     let check = match next(&state, &intent) {
         Step::Refuse(Refusal { cause, fix, remedy }) => {
-            // Another check has failed for the files of etcd.
+            // Only warn about these remedies, because `check_for_etcd` has already failed for the same cause.
             let is_known = matches!(remedy, Remedy::Import | Remedy::KeepOne);
             let outcome = if is_known { Outcome::Warn } else { Outcome::Fail };
             Check { outcome, fix, ..Check::ok(NAME, say(&format!("is refused: {cause}"))) }
@@ -73,6 +74,7 @@ pub(super) fn check_data(settings: &Settings, known: Option<Directory>) -> Vec<C
         Step::Open => Check::ok(NAME, say(state.outlook(&intent))),
         step => Check { outcome: Outcome::Warn, ..Check::ok(NAME, say(&step.to_string())) },
     };
+
     let is_outside = intent.home() == Home::Member && state.home == Home::Top && state.has_data;
     let copies = data_dir::describe_quarantine(&StdFiles::new(settings), state.home);
     let layout = is_outside.then(|| check_layout(&intent.data_dir));

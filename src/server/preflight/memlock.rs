@@ -5,12 +5,12 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use super::Check;
 
 pub(super) const NAME: &str = "memlock";
-/// The limit per executor. glommio refuses to run with less than this, even as root.
+/// The lockable memory that each executor needs. glommio does not start with less, even as root.
 const KIB_PER_EXECUTOR: u64 = 512;
 
 pub(super) fn check(executors: usize) -> Check {
     let needed_kib = KIB_PER_EXECUTOR * executors as u64;
-    // A process may raise its soft limit up to the hard limit. If it cannot, the soft limit counts.
+    // A process may raise its soft limit up to the hard limit. If that fails, the current soft limit applies.
     let maximum = getrlimit(Resource::Memlock).maximum;
     let _ = setrlimit(Resource::Memlock, Rlimit { current: maximum, maximum });
     match getrlimit(Resource::Memlock).current.map(|bytes| bytes >> 10) {

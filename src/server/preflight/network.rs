@@ -16,10 +16,9 @@ use crate::server::retry::retry;
 use crate::types::{addresses, host_and_port};
 
 pub(super) const NAME: &str = "address";
-/// The names of the checks of ports.
+/// The names under which the port checks are reported.
 pub(super) const PORTS: [&str; 4] = ["rpc port", "peer port", "gossip port", "metrics port"];
-/// The longest wait for a port. The kernel closes the sockets of a killed server some milliseconds
-/// after its process is gone.
+/// How long to wait for a port to become free. The kernel closes the sockets of a killed server some milliseconds after its process is gone.
 const PORT_PATIENCE: Duration = Duration::from_secs(1);
 
 /// Reports the addresses of the server's own host, if it listens there.
@@ -59,7 +58,7 @@ fn check_own_host(host: &str, own: &OwnHost) -> Check {
     }
 }
 
-/// Reports the chosen address, unless the settings give it and nothing contradicts them.
+/// Reports the address that the start has chosen to advertise. Returns `None` if it is the configured address and nothing contradicts it.
 pub(super) fn check_advertised(settings: &Settings, decision: &Decision) -> Option<Check> {
     let Advertised { addr, presence, .. } = &decision.advertised;
     let given = &settings.bind_addr;
@@ -89,11 +88,11 @@ pub(super) fn check_advertised(settings: &Settings, decision: &Decision) -> Opti
     })
 }
 
-/// Checks the ports at each address. A server starts without a port at a further address of its name.
+/// Checks the ports at each listen address. A port in use fails the check only at the primary address. At the host's other addresses it is a warning, because the server starts without it.
 pub(super) fn check_all_ports(network: &Network, own: Option<&OwnHost>) -> Vec<Check> {
     let mut checks = check_ports(network.listeners(own.map(|own| own.first)), PORT_PATIENCE);
     for ip in own.iter().flat_map(|own| &own.listening[1..]) {
-        // The first address has outlasted the sockets of a killed server.
+        // No need to wait here: the check of the primary address has already waited for the sockets of a killed server to close.
         for mut check in check_ports(network.listeners(Some(*ip)), Duration::ZERO) {
             if check.outcome == Outcome::Fail {
                 check.outcome = Outcome::Warn;
@@ -104,8 +103,7 @@ pub(super) fn check_all_ports(network: &Network, own: Option<&OwnHost>) -> Vec<C
     checks
 }
 
-/// Checks each of the server's ports. The server's own sockets share their ports (SO_REUSEPORT), so
-/// a later bind would not fail if another process used one.
+/// Checks that each of the server's ports is free. The server's own sockets use SO_REUSEPORT, so its later bind would not fail if another process used a port.
 fn check_ports(Listeners { clients, peers, metrics }: Listeners, patience: Duration) -> Vec<Check> {
     let [rpc_port, peer_port, gossip_port, metrics_port] = PORTS;
     let gossip = peers.iter().find_map(|(addr, _)| addr.as_ip());
@@ -114,6 +112,7 @@ fn check_ports(Listeners { clients, peers, metrics }: Listeners, patience: Durat
         .chain(peers.into_iter().map(|(addr, _)| (peer_port, "tcp", addr)))
         .chain(gossip.map(|addr| (gossip_port, "udp", addr.into())))
         .chain(metrics.map(|addr| (metrics_port, "tcp", addr.into())));
+
     let check = |(name, protocol, addr): (_, _, Address)| match &addr {
         Address::Ip(addr) => check_port(name, protocol, *addr, patience),
         Address::Unix(path) => {

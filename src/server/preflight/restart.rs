@@ -1,6 +1,6 @@
 //! Checks that a running member could start again, for `mokv recover` and `mokv doctor --restart`.
 //!
-//! These are the checks of a start. They only leave out the lock and the ports that the member itself holds.
+//! These are the checks of a normal start, except for the lock and the ports that the running member itself holds.
 
 use std::path::PathBuf;
 
@@ -12,12 +12,12 @@ use crate::server::network::{ListenAddr, Network};
 use crate::server::plan::Start;
 use crate::server::settings::Settings;
 
-/// Checks that the member which has started with the settings `running` could start with `settings`.
+/// Checks that the member, which was started with the settings `running`, could restart with `settings`.
 pub(in crate::server) fn check_restart(
     running: &Settings,
     settings: &Settings,
 ) -> Result<(), String> {
-    // This comes first, because the advice for another fault may be a restart.
+    // Verify the files first. The advice for another fault may be to restart, which would be dangerous with corrupt files.
     check_files(running)?;
     if settings.data_dir != running.data_dir {
         let dir = settings.data_dir.display();
@@ -51,20 +51,20 @@ pub(in crate::server) fn check_restart(
     if settings.audits() { audit::check(&settings.audit_log) } else { Ok(()) }
 }
 
-/// Runs the checks of a start in another process than that of the member, which is taken to have the same ports.
+/// Runs the checks of a start from outside the running member's process. The member is assumed to hold the ports in `settings`.
 pub(super) fn run_beside_member(settings: &Settings) -> Vec<Check> {
     let network = without_ports_of(settings.network.clone(), settings.network.clone());
     let mut checks =
         super::run_before(Occasion::Restart, &Settings { network, ..settings.clone() });
 
-    // That port 0 is free tells the user nothing.
+    // Omit the passed port checks. They tested port 0 in place of the real ports, which is of no use to the user.
     checks.retain(|check| check.outcome != Outcome::Ok || !network::PORTS.contains(&check.name));
     checks
 }
 
-/// Verifies the data. A member without a leader cannot heal, so its memory may have the last whole copy.
+/// Verifies the data files. If they are corrupt, the member must not restart: it cannot heal without a leader, so its memory may have the last intact copy.
 fn check_files(settings: &Settings) -> Result<(), String> {
-    // A snapshot that ends meanwhile removes files.
+    // Retry once, because a snapshot that completes during the verification removes files.
     let verify = || data_format::verify(&settings.data_dir).map(drop);
     verify().or_else(|_| verify()).map_err(|error| {
         format!(
@@ -74,8 +74,7 @@ fn check_files(settings: &Settings) -> Result<(), String> {
     })
 }
 
-/// Returns `network` with port 0 in place of each port of `running`. That port is always free, and its address is
-/// still checked. An empty path does the same for a Unix socket.
+/// Returns `network` with port 0 in place of each port that `running` uses. Port 0 is always free, so the checks still test its IP address. A Unix socket in use gets an empty path for the same reason.
 fn without_ports_of(mut running: Network, mut network: Network) -> Network {
     let held = Vec::from_iter(listen_addrs(&mut running).map(|addr| addr.clone()));
     let holds = |port: u16| {

@@ -1,4 +1,4 @@
-//! Talks to the server for `mokv recover`.
+//! The command's side of `mokv recover`: creates the socket in the data directory, and sends requests to the server that connects to it.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind};
@@ -17,9 +17,9 @@ use crate::replica::{RecoveryOrder, RecoveryPlan};
 use crate::server::data_dir::{LOCK_FILE, home_of, is_superseded};
 use crate::server::error::ServeError;
 
-/// The time in which a running server connects.
+/// How long to wait for a running server to connect to the socket.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The same after its restart, which may wait for DNS.
+/// How long to wait for the server to connect again after its restart. It is longer because the restart may wait for DNS.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(30);
 
 const STOPPED: &str = "the server has stopped; its log says why. If `mokv status` shows no \
@@ -39,10 +39,10 @@ pub struct Session {
 }
 
 impl Session {
-    /// Waits for the server of `dir`.
+    /// Creates the socket in `dir`, and waits for the server of that directory to connect.
     ///
     /// # Errors
-    /// When none answers, this user has no access, or another command runs.
+    /// When no server connects, this user has no access, or another `mokv recover` is running.
     pub fn open(dir: &Path) -> Result<Session, ServeError> {
         let owner =
             home_of(dir).join(LOCK_FILE).metadata().map_err(|error| match error.kind() {
@@ -67,22 +67,22 @@ impl Session {
         Ok(Session { socket, server })
     }
 
-    /// Has the server ask its peers. Nothing changes.
+    /// Asks the server to poll its peers and to return a recovery plan. Changes nothing.
     ///
     /// # Errors
-    /// When it objects, or stops.
+    /// When the server rejects the recovery, or stops.
     pub fn plan(&self) -> Result<RecoveryPlan, ServeError> {
         self.call(&Request::Plan)
     }
 
-    /// Has the server force a new cluster, and waits until that takes writes.
+    /// Asks the server to force a new cluster, and waits until that cluster accepts writes.
     ///
     /// # Errors
-    /// When it objects after all, fails, or stops.
+    /// When the server rejects the recovery at its second check, fails, or stops.
     pub fn execute(mut self, order: RecoveryOrder) -> Result<Outcome, ServeError> {
         self.call::<()>(&Request::Execute(order))?;
 
-        // The restart closes the connection.
+        // Wait until the server's restart closes the connection.
         let _ = receive::<()>(&self.server);
         self.server =
             self.socket.accept(RESTART_TIMEOUT).map_err(|_| self.socket.explain(NOT_RESTARTED))?;
@@ -96,20 +96,20 @@ impl Session {
     }
 }
 
-/// The socket in a data directory. Dropping it removes its file.
+/// The listening Unix socket of `mokv recover` in a data directory. Dropping it removes its file.
 #[derive(Debug)]
 struct Socket {
     path: PathBuf,
     listener: UnixListener,
-    /// Keeps a second command from replacing the file.
+    /// A lock on the data directory itself, which keeps a second command from replacing the socket file.
     _lock: File,
 }
 
 impl Socket {
-    /// Creates the socket with the mode 0600. Root gives it to the user `owner`.
+    /// Creates the socket with the mode 0600. If this process is root, it changes the owner to `owner`, so that the server can connect.
     fn bind(dir: &Path, lock: File, owner: u32) -> io::Result<Socket> {
         let path = dir.join(SOCKET);
-        // A killed command may have left one. If it stays, the next step says so.
+        // Remove a socket that a killed command may have left. If that fails, the bind below reports the error.
         let _ = fs::remove_file(&path);
 
         let usual = umask(Mode::from_raw_mode(0o177));
@@ -123,7 +123,7 @@ impl Socket {
         Ok(socket)
     }
 
-    /// Returns the reason why the server does not answer. A fenced one stops at each start, so trying again is no help.
+    /// Returns the message for a server that does not respond: `usual`, unless the member is fenced. A fenced member stops at each start, so the usual advice to retry would not help.
     fn explain(&self, usual: &'static str) -> &'static str {
         if self.path.parent().is_some_and(is_superseded) { FENCED } else { usual }
     }
@@ -132,7 +132,7 @@ impl Socket {
         set_socket_timeout(&self.listener, Timeout::Recv, Some(timeout))?;
         let (stream, _) = self.listener.accept()?;
 
-        // The force of a large store takes minutes.
+        // Read without a timeout, because the forced recovery of a large store takes minutes.
         stream.set_read_timeout(None)?;
         Ok(stream)
     }
@@ -140,7 +140,7 @@ impl Socket {
 
 impl Drop for Socket {
     fn drop(&mut self) {
-        // Otherwise the server removes it.
+        // If this fails, the server removes the stale socket later.
         let _ = fs::remove_file(&self.path);
     }
 }

@@ -1,23 +1,20 @@
-//! Connects `mokv recover` with the server of a data directory.
+//! Connects the command `mokv recover`, which forces a new cluster after the loss of a majority, with the running server of a data directory.
 //!
 //! ```text
 //!   command                          server
-//!   creates recover.sock   <── connects ──  looks for it twice a second
-//!                          <── the plan, or an objection
-//!   the order ──>                    drains, and starts again in its process
+//!   creates recover.sock   <── connects ──  checks for the socket twice per second
+//!                          <── the plan, or the reason against a recovery
+//!   orders the recovery ──>          drains, and restarts within its process
 //!                          <── connects ──
-//!   asks for the outcome ──>         only now acts on the order
+//!   asks for the outcome ──>         only now executes the order
 //!                          <── the outcome
 //! ```
 //!
-//! The restart may wait for DNS or a disk, and the command gives up after some time. An order that outlived its command
-//! would force a cluster at a moment that nobody has chosen, so it acts only if the command still waits.
+//! The restart may wait for DNS or a disk, and the command gives up after some time. The restarted server executes the order only if the command is still waiting. Otherwise it would force a new cluster at a time that the operator has not chosen.
 //!
-//! The command's authority is its access to the data directory. No port offers a recovery: a member that has restarted
-//! without a leader does not know its users, and any client of a cut-off member could stop the living majority.
+//! The command is authorized by its access to the data directory. A recovery is not offered on any port, for two reasons. A member that has restarted without a leader cannot authenticate users. And any client of a partitioned member could fence the healthy majority.
 //!
-//! The command owns the socket, so a data directory has none at other times. Many programs that copy directories fail
-//! at a socket.
+//! The command creates the socket, not the server, so the data directory has no socket at other times. Many programs that copy directories fail on a socket.
 
 mod command;
 mod protocol;

@@ -1,4 +1,4 @@
-//! Defines the socket of `mokv recover`, and its messages. Each is a line of JSON.
+//! Defines the socket of `mokv recover` and the messages on it. Each message is one line of JSON.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
@@ -13,30 +13,30 @@ use crate::replica::RecoveryOrder;
 
 /// The name of the socket in the data directory.
 pub(super) const SOCKET: &str = "recover.sock";
-/// The longest message. A plan has the names of all members.
+/// The maximum size of a message. The largest one is a plan, which has the names of all members.
 const MAX_MESSAGE_BYTES: u64 = 1 << 20;
 
-/// A message of the command.
+/// A request from `mokv recover` to the server.
 #[derive(Debug, Deserialize, Serialize)]
 pub(super) enum Request {
     /// Asks for a [`RecoveryPlan`](super::RecoveryPlan).
     Plan,
-    /// Asks to start again with this order.
+    /// Asks the server to restart and then execute this recovery.
     Execute(RecoveryOrder),
-    /// Asks the restarted server for the [`Outcome`]. Without this request, it drops the order.
+    /// Asks the restarted server for the result of the recovery. If this request does not arrive, the server cancels the recovery.
     Outcome,
 }
 
-/// A new cluster that takes writes.
+/// The result of a successful recovery: a new cluster that accepts writes.
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]
 pub struct Outcome {
-    /// Its first revision.
+    /// The revision at which the new cluster begins.
     pub revision: u64,
-    /// The server has etcd's flags, so each further member needs `member add`.
+    /// True if the server runs with etcd's flags, so that each other member must be added with `member add`.
     pub is_managed: bool,
 }
 
-/// Binds or connects to the socket in `dir`. An address holds about 100 bytes, so a long path goes through `/proc`.
+/// Calls `open` to bind or connect to the socket in `dir`. A Unix socket address holds only about 100 bytes, so a longer path is reached through `/proc/self/fd`.
 pub(super) fn at_socket<T>(dir: &Path, open: fn(&SocketAddr) -> io::Result<T>) -> io::Result<T> {
     if let Ok(addr) = SocketAddr::from_pathname(dir.join(SOCKET)) {
         return open(&addr);
@@ -49,7 +49,7 @@ pub(super) fn send(mut stream: &UnixStream, message: &impl Serialize) -> io::Res
     stream.write_all((serde_json::to_string(message)? + "\n").as_bytes())
 }
 
-/// Reads one message. The two sides take turns, so nothing follows it.
+/// Reads one message. Requests and responses alternate, so the buffered reader cannot consume a part of the next message.
 pub(super) fn receive<T: DeserializeOwned>(stream: &UnixStream) -> io::Result<T> {
     let mut line = String::new();
     if BufReader::new(stream.take(MAX_MESSAGE_BYTES)).read_line(&mut line)? == 0 {

@@ -1,4 +1,4 @@
-//! Runs `mokv recover --rejoin` on a real directory and network.
+//! Implements `mokv recover --rejoin`, which prepares a fenced or stopped member to join the cluster that has replaced its own. It checks that this cluster has a leader, and then quarantines the member's old files.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -19,27 +19,26 @@ use crate::server::retry::retry;
 use crate::server::settings::Settings;
 use crate::types::{NodeId, ServerInfo};
 
-/// The longest wait for the directory. A member needs some seconds to find that it is fenced, and a supervisor may then
-/// keep starting it.
+/// How long to wait for the lock of the data directory. A member runs for some seconds until it detects that it is fenced, and a supervisor may keep restarting it.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(15);
-/// The time in which a member of the new cluster must answer.
+/// How long to wait for a response from a member of the new cluster.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A directory whose next server joins the new cluster.
+/// The result of `mokv recover --rejoin`, after which the next server in the directory joins the new cluster.
 #[derive(Debug)]
 pub struct Rejoined {
-    /// `host:port` of a member of that cluster, unless an earlier run has found it.
+    /// `host:port` of a member of the new cluster. `None` if an earlier run of the command has already found one.
     pub seed: Option<String>,
     /// The folder to which this run has moved the old files.
     pub quarantine: Option<PathBuf>,
-    /// The member has etcd's flags, so it needs `member add`.
+    /// True if the member runs with etcd's flags, so that it must be added with `member add`.
     pub is_managed: bool,
 }
 
 /// Quarantines the files of a stopped member, if the cluster that has replaced its own has a leader.
 ///
 /// # Errors
-/// When its server runs, no such cluster answers, or the directory cannot be written.
+/// When the member's server is running, no such cluster responds, or the directory cannot be written.
 pub fn rejoin(settings: &Settings, is_dry_run: bool) -> Result<Rejoined, ServeError> {
     let dir = &settings.data_dir;
     let mut files = StdFiles::new(settings);
@@ -60,7 +59,7 @@ pub fn rejoin(settings: &Settings, is_dry_run: bool) -> Result<Rejoined, ServeEr
         return Ok(rejoined);
     }
 
-    // A volume often belongs to root, and only the files in it to the server.
+    // Take the owner from the lock file. The volume's directory often belongs to root, and only the files in it to the server's user.
     let owner = path.join(LOCK_FILE).metadata().or_else(|_| path.metadata())?;
     let quarantine = match former {
         Some(former) => former.move_to_quarantine(&mut files).map(Some),
@@ -71,7 +70,7 @@ pub fn rejoin(settings: &Settings, is_dry_run: bool) -> Result<Rejoined, ServeEr
     Ok(Rejoined { quarantine: quarantine?.map(|quarantine| files.path(&quarantine)), ..rejoined })
 }
 
-/// Asks the seeds and the former peers, as the server would, but without listening.
+/// Finds a member of the cluster that has replaced `former`'s and has a leader. Queries the seeds and the former peers, as a server would, but without listening on a port.
 fn find_successor(former: &FormerMember, settings: &Settings) -> Result<ServerInfo, ServeError> {
     let peers = [&settings.member.start_join_addrs[..], &former.peers].concat();
     let (seeds, _) = names::resolve_seeds(&peers, &BTreeSet::new());
@@ -118,7 +117,7 @@ fn find_successor(former: &FormerMember, settings: &Settings) -> Result<ServerIn
     })?
 }
 
-/// The ended exchanges, by address.
+/// The results of completed push-pull exchanges: each peer's address with its reply, or `None` after a failure.
 #[derive(Default)]
 struct Replies(RefCell<Vec<(String, Option<Bytes>)>>);
 

@@ -1,4 +1,4 @@
-//! Answers `mokv recover` in the server, on a thread of its own.
+//! The server's side of `mokv recover`: a dedicated thread that connects to the command's socket and handles its requests.
 
 use std::io::{self, ErrorKind};
 use std::os::unix::net::UnixStream;
@@ -17,19 +17,19 @@ use crate::server::retry::retry;
 use crate::server::settings::Settings;
 use crate::server::shared::{POLL_INTERVAL, Phase, Shared};
 
-/// Reads the settings of this process again, as its restart would.
+/// A function that reads the settings of this process again, as a restart would.
 pub type Reread = Box<dyn Fn() -> Result<Settings, String> + Send>;
 
-/// The interval at which the server looks for the socket.
+/// The interval at which the server checks whether the command's socket exists.
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
-/// The longest wait for a plan. A server makes none until it has loaded its data.
+/// How long to wait for a recovery plan. A server cannot make one until it has loaded its data.
 const PLAN_TIMEOUT: Duration = Duration::from_mins(1);
-/// The longest wait of a restarted server for the command that has ordered the restart.
+/// How long a restarted server waits for `mokv recover` to confirm that it still wants the recovery.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
-/// The longest time in which the only member of a new cluster serves, once it has loaded its data.
+/// How long the only member of the new cluster may take to begin serving, once it has loaded its data.
 const LEAD_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Starts the thread. The caller has locked the data directory.
+/// Starts the thread that handles `mokv recover`. The caller must hold the lock of the data directory.
 pub(in crate::server) fn respond(
     settings: &Settings,
     reread: Reread,
@@ -39,7 +39,7 @@ pub(in crate::server) fn respond(
     thread::Builder::new().name("mokv-recover".to_owned()).spawn(move || responder.run()).map(drop)
 }
 
-/// Returns the order for which this process has started again, if its command still waits. The thread must run.
+/// Returns the recovery that this process has restarted to execute, but only if `mokv recover` is still waiting for it. The thread of [`respond`] must already be running.
 pub(in crate::server) fn awaited_order(
     settings: &Settings,
     shared: &Shared,
@@ -71,7 +71,7 @@ impl Responder {
             let is_refused =
                 matches!(served, Some(Err(error)) if error.kind() == ErrorKind::ConnectionRefused);
 
-            // A killed command leaves its socket. A living one refuses only between two system calls.
+            // Remove a stale socket, as a killed command leaves it. A live command refuses connections only between `bind` and `listen`, so two refused attempts in a row prove that it is gone.
             if is_refused && was_refused {
                 let _ = fs::remove_file(&socket);
             }
@@ -80,11 +80,11 @@ impl Responder {
         }
     }
 
-    /// Answers one command until it ends.
+    /// Connects to the command's socket, and handles its requests until it disconnects.
     fn serve(&self) -> io::Result<()> {
         let stream = at_socket(&self.running.data_dir, UnixStream::connect_addr)?;
 
-        // Some volumes let every user create files.
+        // Accept only root or the server's own user, because some volumes let every user create the socket.
         let user = getsockopt(&stream, sockopt::PeerCredentials)?.uid();
         if user != 0 && user != rustix::process::geteuid().as_raw() {
             return Err(ErrorKind::PermissionDenied.into());
@@ -121,7 +121,7 @@ impl Responder {
         self.check_restart().map(|()| plan)
     }
 
-    /// Checks again what may have changed while the operator read the plan.
+    /// Repeats the checks whose result may have changed while the operator was reading the plan.
     fn check_order(&self) -> Result<(), String> {
         self.check_restart()?;
         if self.is_serving() {
@@ -137,7 +137,7 @@ impl Responder {
         })
     }
 
-    /// Waits until the restarted server has its verdict and, after a force, takes writes.
+    /// Waits until the restarted server has executed or rejected the recovery and, after a successful one, accepts writes.
     fn outcome(&self) -> Result<Outcome, String> {
         self.shared.recovery.is_awaited.store(true, Ordering::Relaxed);
         while !self.shared.has_reached(Phase::Running) {
