@@ -1,7 +1,6 @@
-//! Accepts the connections of all listeners, and gives each to the executor that has the fewest.
+//! Accepts the client connections of all listeners, and hands each to the executor with the fewest connections.
 //!
-//! A listener on each executor would leave the choice to the kernel's hash. A few busy connections, such
-//! as those of Kubernetes' API servers, would then often share an executor while others idle.
+//! With one listener per executor, the kernel's hash would choose the executor. A few busy connections, such as those of Kubernetes' API servers, would then often share an executor while other executors are idle.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -15,32 +14,32 @@ use crate::rpc::failure_log::FailureLog;
 use crate::rpc::host_addresses::HostAddresses;
 use crate::runtime::{self, Address, Detached, Listener, Timer};
 
-/// The pause after a failed accept, usually for lack of file descriptors.
+/// The delay before the next `accept` after a failure, which usually means that no file descriptor is left.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
-/// The shortest interval between log lines about faults that any client can cause.
+/// The minimum interval between log lines about failures that any client can cause, so that a client cannot flood the log.
 pub(super) const LOG_INTERVAL: Duration = Duration::from_secs(1);
-/// The most connections on their way to one executor. Further ones wait in the listener's backlog.
+/// The maximum number of accepted connections queued for one executor. Additional ones wait in the listener's backlog.
 const MAX_QUEUED: usize = 64;
 
 /// Distributes new connections among the executors.
 pub struct ClientAcceptor {
-    /// The channel to each executor, and the counter that its connections share.
+    /// For each executor, the channel for its new connections, and an `Arc` that counts its open connections: each of them holds one clone.
     executors: Vec<(Sender<Accepted>, Arc<()>)>,
     max_connections: usize,
-    /// The executor that wins the next tie.
+    /// The index of the executor that is chosen next if several have equally few connections.
     next: Cell<usize>,
-    /// The connections from before a restart of the program.
+    /// The open connections that this process inherited when it re-executed itself. They are distributed like new ones.
     inherited: Vec<Detached>,
 }
 
-/// The new connections of one executor. They end when the acceptor does.
+/// The receiver of one executor's new connections. The channel closes when the acceptor stops.
 pub struct Incoming(pub(super) Receiver<Accepted>);
 
-/// A new connection.
+/// An accepted connection on its way to the executor that will serve it.
 pub(super) struct Accepted {
     pub(super) socket: Detached,
     pub(super) services: Services,
-    /// Counts the connection for its executor until it is dropped.
+    /// A clone of the executor's connection counter. The connection is counted until this is dropped.
     pub(super) counted: Arc<()>,
 }
 
@@ -51,15 +50,14 @@ impl ClientAcceptor {
         ClientAcceptor { executors: Vec::new(), max_connections, next: Cell::new(0), inherited }
     }
 
-    /// Adds an executor, which must [serve](super::serve) the result.
+    /// Registers an executor. Returns the receiver of its connections, which it must pass to [`serve`](super::serve).
     pub fn add_executor(&mut self) -> Incoming {
         let (sender, receiver) = channel(MAX_QUEUED);
         self.executors.push((sender, Arc::default()));
         Incoming(receiver)
     }
 
-    /// Accepts connections until `shutdown` is ready, and closes the listeners. Their ports also listen at the
-    /// addresses of `host`.
+    /// Accepts connections until `shutdown` completes, and then closes the listeners. The port of each TCP listener is also bound at the additional addresses in `host`.
     pub async fn run(
         mut self,
         listeners: Vec<(Listener, Services)>,
@@ -79,6 +77,7 @@ impl ClientAcceptor {
                 heir.pass_on(socket, services).await;
             }
         })];
+
         for (listener, services) in listeners {
             let acceptor = Rc::clone(&acceptor);
             let first = listener.addr().as_ip();
@@ -102,7 +101,7 @@ impl ClientAcceptor {
             match listener.accept_detached().await {
                 Ok(socket) => {
                     self.pass_on(socket, services).await;
-                    // `accept` never waits during a flood of connections, so let other tasks run.
+                    // `accept` is always ready during a flood of connections, so yield, or other tasks would starve.
                     runtime::yield_if_needed().await;
                 }
                 Err(error) => {
@@ -116,10 +115,11 @@ impl ClientAcceptor {
         }
     }
 
+    /// Sends an accepted connection to the executor that will serve it.
     async fn pass_on(&self, socket: Detached, services: Services) {
         let (sender, counter) = &self.executors[self.choose()];
         if self.is_full() {
-            // Few file descriptors are reserved beyond the limit, so wait until the queue is empty.
+            // Only a few file descriptors are reserved beyond the connection limit, and each queued connection uses one. So wait until the executor has emptied its queue.
             drop(sender.reserve_many(MAX_QUEUED).await);
         }
 
@@ -127,17 +127,18 @@ impl ClientAcceptor {
         let _ = sender.send(Accepted { socket, services, counted: Arc::clone(counter) }).await;
     }
 
-    /// Returns the executor for the next connection.
+    /// Returns the index of the executor for the next connection: the one with the fewest connections, or the next in round robin at the connection limit.
     fn choose(&self) -> usize {
         let count = self.executors.len();
         let mut chosen = self.next.get();
 
-        // At the limit, an executor can evict only its own connections, so all take turns.
+        // At the connection limit, each new connection evicts another one, and an executor can evict only its own connections. Round robin spreads the evictions over all executors.
         if !self.is_full() {
             let in_turn = (chosen..count).chain(0..chosen);
             chosen =
                 in_turn.min_by_key(|executor| self.open(*executor)).expect("an executor serves");
         }
+
         self.next.set((chosen + 1) % count);
         chosen
     }
@@ -152,8 +153,9 @@ impl ClientAcceptor {
     }
 }
 
-/// Returns the services of the listener with this address. Failing that, a listener with its port serves it: one on
-/// all addresses, or one with further addresses.
+/// Returns the services for an inherited connection, given the local address that its client connected to.
+///
+/// The listener with exactly that address is preferred. Otherwise a listener on the same port is used: first one on the wildcard address, then any other, which may be bound at additional addresses.
 fn services_at<'a>(
     dialed: &Address,
     listeners: impl Iterator<Item = (&'a Address, Services)>,

@@ -1,12 +1,12 @@
-//! The interface to the service: passes inputs to it, and routes its outputs to their connections.
+//! Connects client connections to the service: passes the inputs of calls to the service, and routes its outputs back to the right connection.
 //!
 //! ```text
-//!   connection ── Backend::send(CallId, Input) ──> service, on this executor or another one
-//!       ^                                             |
-//!       +── Inbox <── Router::deliver(CallId, Output) +
+//!   connection ── ServiceBackend::send(CallId, CallInput) ──> service, on this executor or another one
+//!       ^                                                                 |
+//!       +── OutputInbox <── OutputRouter::deliver(CallId, CallOutput) ────+
 //! ```
 //!
-//! All outputs that arrive before a connection's task runs again wake it once, and are sent together.
+//! Outputs that arrive before the connection's task runs again wake it only once, and are sent to the client together.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -16,15 +16,15 @@ use std::task::Waker;
 
 use crate::service::{CallId, Envelope, Input, Output, Permit};
 
-/// The service, as the connections of one executor reach it.
+/// The interface through which the connections of one executor reach the service.
 pub trait Backend: 'static {
-    /// Passes an event of a call on. Never blocks. Outputs come during this call or later.
+    /// Passes an input of a call to the service. Never blocks. The service may deliver outputs before this function returns, or later.
     fn send(&self, call: CallId, input: Input);
 
     /// Returns the router of this executor.
     fn router(&self) -> &Router;
 
-    /// Drops the further outputs of a call, and tells the service if that still has it.
+    /// Closes a call, so that its remaining outputs are discarded. If the service has not ended the call yet, sends it [`Input::Close`] if the client got the last response, and [`Input::Cancel`] otherwise.
     fn close(&self, call: Option<CallId>, is_sent: bool) {
         if let Some(id) = call.filter(|id| self.router().close(*id)) {
             self.send(id, if is_sent { Input::Close } else { Input::Cancel });
@@ -38,8 +38,9 @@ pub trait Backend: 'static {
             return;
         }
 
-        // The first `Close` may have overtaken a call that came by way of a shard. Sending another one may
-        // deliver thousands of such outputs, so only the outermost call of this function sends any.
+        // The call is closed, but the service still expects an input: the first `Close` may have overtaken a call that was forwarded by way of a shard. So send another `Close`.
+        //
+        // Sending it can re-enter this function for thousands of similar outputs. Only the outermost invocation sends, so that the recursion cannot overflow the stack.
         router.to_close.borrow_mut().push(call);
         if !router.is_closing.replace(true) {
             let next = || router.to_close.borrow_mut().pop();
@@ -51,28 +52,31 @@ pub trait Backend: 'static {
     }
 }
 
-/// The calls of one executor that the service has not ended.
+/// Maps each call of one executor to its connection, until the service has ended the call.
 pub struct Router {
     executor: u16,
+    /// The generation of the next call. It distinguishes calls that reuse a slot of `routes`.
     generation: Cell<u32>,
     routes: RefCell<slab::Slab<Destination>>,
     /// The closed calls that need another [`Input::Close`].
     to_close: RefCell<Vec<CallId>>,
+    /// True while an invocation of [`Backend::deliver`] is sending `to_close`. Nested invocations then only add to that list.
     is_closing: Cell<bool>,
 }
 
+/// The destination of one call's outputs, and the resources that the call holds until the service ends it.
 struct Destination {
     generation: u32,
     inbox: Rc<Inbox>,
-    /// The number of the call in its connection, or `None` once the call is closed.
+    /// The number that identifies the call within its connection, or `None` once the call is closed.
     token: Option<u64>,
-    /// The memory of the request, which the service keeps even if its client is gone.
+    /// The budget for the request's memory. It is held here because the service keeps the request even after the client has disconnected.
     _request_bytes: Option<Permit>,
-    /// The last reference, so that the service spends no time on freeing the request.
+    /// The last reference to the request. The connection's executor thus frees the request, and the service spends no time on that.
     _envelope: Option<Arc<Envelope>>,
 }
 
-/// The outputs that wait for the next turn of one connection: at most three for each call.
+/// The outputs of the service that one connection has not processed yet. There are at most three per call.
 pub(super) struct Inbox {
     waker: Waker,
     outputs: RefCell<VecDeque<(u64, Output)>>,
@@ -92,6 +96,7 @@ impl Router {
         }
     }
 
+    /// Registers a call, so that its outputs go to `inbox` under `token`. Returns the id by which the service refers to the call.
     pub(super) fn open(
         &self,
         inbox: &Rc<Inbox>,
@@ -108,7 +113,7 @@ impl Router {
         CallId { executor: self.executor, slot, generation }
     }
 
-    /// Drops the further outputs of a call. Returns whether the service must be told.
+    /// Discards all future outputs of a call. Returns true if the call was still open, in which case the caller must notify the service.
     pub(super) fn close(&self, call: CallId) -> bool {
         let mut routes = self.routes.borrow_mut();
         let route =
@@ -116,11 +121,12 @@ impl Router {
         route.is_some_and(|route| route.token.take().is_some())
     }
 
-    /// Returns false if the output expects an input, and the call is closed.
+    /// Queues an output in the inbox of its call, or discards it if the call is closed. Returns false if the call is closed and the output does not end it: the service then waits for an input that the connection will not send.
     fn deliver(&self, call: CallId, output: Output) -> bool {
         let mut routes = self.routes.borrow_mut();
         let Destination { generation, inbox, token, .. } = &routes[call.slot as usize];
         assert_eq!(*generation, call.generation, "a call ends once");
+
         let is_open = token.is_some();
         let is_end = matches!(output, Output::End(_));
         if let Some(token) = token {
@@ -140,7 +146,7 @@ impl Inbox {
 
     /// Returns the number of calls that the service has not ended, including closed ones.
     pub(super) fn expected(self: &Rc<Self>) -> usize {
-        // Each route holds the inbox, and so does the connection.
+        // Each route holds one reference to the inbox, and the connection holds one more.
         Rc::strong_count(self) - 1
     }
 
@@ -165,7 +171,7 @@ impl Inbox {
 mod tests {
     use super::*;
 
-    /// Executes all queued outputs after each input, as the drivers do.
+    /// A backend that delivers all queued outputs after each input, as the real drivers do.
     struct Queued(Router, RefCell<VecDeque<(CallId, Output)>>);
 
     impl Backend for Queued {

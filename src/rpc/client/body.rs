@@ -1,10 +1,8 @@
-//! Reads the messages of a request body, within the budgets of its client.
+//! Reads the messages of a request body, and charges their memory to the client's budgets.
 //!
-//! A message that is large once it is decoded waits for admission, and its client gets no further window
-//! meanwhile. So a burst of large requests waits in its client. An admitted message gets window for all that it lacks.
+//! A message that is large once decoded must first be admitted, which means that it acquires its size from the request budget. While it waits, the client receives no more flow-control window, so a burst of large requests stays in the client and not in the server's memory. Once admitted, the message gets enough window for all its remaining bytes.
 //!
-//! A client may ignore its window. So each buffered byte is charged: to the permit of an admitted message, to that of
-//! a busy pipeline, or else to the budget for waiting requests, beyond which the call is refused.
+//! A client may ignore its window, so every buffered byte is also charged to a permit: that of an admitted message, that of a busy pipeline, or else one from the buffer budget. If the buffer budget is exhausted, the call is rejected.
 
 use std::net::IpAddr;
 use std::task::{Context, Poll, ready};
@@ -17,63 +15,63 @@ use super::grpc::framing::PREFIX_BYTES;
 use super::port::Port;
 use crate::service::{Budget, Error, Limits, Method, Mode, Overload, Permit, TxnLimits};
 
-/// The memory of a decoded message beside its bytes.
+/// The estimated memory overhead of a decoded message, in addition to its encoded size.
 const MESSAGE_BYTES: usize = 128;
 
+/// Reads and decodes the request body of one call, and holds the permits for its memory.
 pub(super) struct Body<S> {
     stream: S,
     method: Method,
     decoder: Decoder,
-    /// The client has sent its last byte.
+    /// True once the client has sent the last byte of the body.
     has_ended: bool,
-    /// The fault of a message of a two-way stream. The messages before it are answered first.
+    /// The error caused by a message of a bidirectional stream. It is reported only after the service has responded to the messages before it.
     pub(super) failure: Option<Abort>,
-    /// The bytes that were received and not returned to the client's window.
+    /// The number of received bytes whose flow-control window has not been returned to the client yet.
     withheld_bytes: usize,
-    /// Covers the bytes that a busy pipeline may send beyond its window.
+    /// The permit for the bytes that a busy pipeline may send in addition to its normal window.
     ahead: Option<Permit>,
-    /// Covers the buffered bytes that `admission` and `ahead` do not.
+    /// The permit for the buffered bytes that `admission` and `ahead` do not cover.
     buffered: Option<Permit>,
-    /// The memory of the messages that the service has not finished.
+    /// The memory of the messages that were passed to the service and that it may still be processing.
     delivered_bytes: usize,
-    /// The last message that the service got holds `admission`.
+    /// True if `admission` belongs to a message that was already passed to the service, and not to one that is still arriving.
     is_admission_used: bool,
-    /// The client has got further window since the last tick.
+    /// True if flow-control window was returned to the client since the last tick.
     has_moved: bool,
-    /// Covers a large message.
+    /// The permit from the request budget for a large message. It may still be waiting in the budget's queue.
     pub(super) admission: Option<Permit>,
 }
 
-/// The incomplete requests of one connection.
+/// Statistics about the incomplete requests of one connection, on which its flow control is based.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Uploads {
-    /// Their number, without two-way streams.
+    /// The number of incomplete requests, not counting bidirectional streams.
     pub(super) requests: usize,
-    /// The same for all connections of HTTP/2 on this executor.
+    /// The number of incomplete requests on all HTTP/2 connections of this executor.
     pub(super) executor_requests: usize,
-    /// The bytes that the admitted ones lack.
+    /// The number of bytes of admitted requests that have not arrived yet.
     pub(super) missing_bytes: usize,
-    /// The number of those that wait for admission, and whose client has more to send.
+    /// The number of requests that wait for admission while their client still has bytes to send.
     pub(super) blocked_requests: usize,
-    /// The bytes that have arrived of all that wait.
+    /// The number of bytes received so far of all requests that wait for admission.
     pub(super) waiting_bytes: usize,
 }
 
-/// The budgets from which the bodies of one connection take.
+/// The memory budgets, limits and counters that the request bodies of one connection share.
 pub(super) struct RequestBudgets {
     pub(super) client: IpAddr,
     pub(super) request_bytes: Budget,
     pub(super) buffer_bytes: Budget,
     window_bytes: Budget,
     borrowed_bytes: Budget,
-    /// The bytes that a busy pipeline may send beyond its window.
+    /// The number of bytes that a busy pipeline may send in addition to its normal window.
     pipeline_ahead_bytes: usize,
     pub(super) small_request_bytes: usize,
     pub(super) txn: TxnLimits,
-    /// The bytes of the messages that were not reported to the metrics.
+    /// The size of the received messages that have not been reported to the metrics yet.
     pub(super) received_bytes: usize,
-    /// The work of decompressing and translating in this turn. Two kilobytes of gzip can hold the
-    /// largest message.
+    /// The work spent on decompressing and translating messages in the current time slice, in bytes. It is limited separately from the bytes read, because 2 KiB of gzip can expand to a message of the maximum size.
     pub(super) work_bytes: usize,
 }
 
@@ -114,7 +112,7 @@ impl<S: RequestBody> Body<S> {
         }
     }
 
-    /// Returns the only message of the body.
+    /// Polls for the message of a call that takes exactly one request.
     pub(super) fn poll_message(
         &mut self,
         budgets: &mut RequestBudgets,
@@ -127,13 +125,14 @@ impl<S: RequestBody> Body<S> {
         polled.map_ok(|message| message.expect("a decoder refuses or supplies a missing one"))
     }
 
-    /// Returns the messages of a two-way stream that have arrived, or none after the last one.
+    /// Polls for the next batch of messages of a bidirectional stream. An empty batch means that the client has ended the stream.
     pub(super) fn poll_messages(
         &mut self,
         budgets: &mut RequestBudgets,
         cx: &mut Context<'_>,
     ) -> Poll<Result<Vec<Bytes>, Abort>> {
         self.finish_messages();
+
         let mut messages = Vec::new();
         while messages.len() < Limits::MAX_BATCHED_MESSAGES && !self.is_admission_used {
             let polled = self.poll_admitted(budgets, cx);
@@ -143,6 +142,7 @@ impl<S: RequestBody> Body<S> {
                 self.failure = Some(abort);
                 break;
             }
+
             match polled? {
                 Poll::Ready(Some(message)) => {
                     self.is_admission_used = self.admission.is_some();
@@ -157,15 +157,16 @@ impl<S: RequestBody> Body<S> {
                 Poll::Ready(None) | Poll::Pending => break,
             }
         }
+
         Poll::Ready(Ok(messages))
     }
 
-    /// Returns the part of the budget for requests that the last messages hold.
+    /// Returns the part of the request budget that the last delivered batch of messages holds.
     pub(super) fn admitted_bytes(&self) -> usize {
         self.admission.as_ref().filter(|_| self.is_admission_used).map_or(0, Permit::amount)
     }
 
-    /// Returns the budgets of the last messages.
+    /// Releases the budget held for the last delivered batch of messages, once the caller is done with it.
     pub(super) fn finish_messages(&mut self) {
         if std::mem::take(&mut self.is_admission_used) {
             self.admission = None;
@@ -173,7 +174,7 @@ impl<S: RequestBody> Body<S> {
         self.delivered_bytes = 0;
     }
 
-    /// Drops the rest of the body. Ready at its end.
+    /// Reads and discards the rest of the body. Returns `Ready` at the end of the body.
     pub(super) fn poll_discarded(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Abort>> {
         while !self.has_ended {
             self.stream.release(std::mem::take(&mut self.withheld_bytes), 0);
@@ -192,8 +193,7 @@ impl<S: RequestBody> Body<S> {
         }
     }
 
-    /// Buffers the bytes of a two-way stream that come before the service asks for them. The client
-    /// gets no further window meanwhile.
+    /// Buffers the bytes of a bidirectional stream that arrive before the service asks for more messages. Returns no flow-control window to the client, so that a correct client soon stops sending.
     pub(super) fn hold(
         &mut self,
         budgets: &RequestBudgets,
@@ -203,27 +203,28 @@ impl<S: RequestBody> Body<S> {
         self.charge(budgets)
     }
 
-    /// Returns whether an admitted message has made no progress since the last call, while others wait.
+    /// Returns true if an admitted message has made no progress since the last tick, while other requests wait for the budget that it holds. Call it once per tick: it resets the progress flag.
     pub(super) fn blocks_others(&mut self) -> bool {
-        // One that waits now gets a whole tick after its admission.
+        // A message that is still waiting for admission counts as progressing, so that it has at least one full tick after it is admitted.
         let is_waiting = self.admission.as_ref().is_some_and(Permit::is_waiting);
-        !std::mem::replace(&mut self.has_moved, is_waiting)
-            && self.admission.as_ref().is_some_and(Permit::is_wanted)
+        let has_progressed = std::mem::replace(&mut self.has_moved, is_waiting);
+        !has_progressed && self.admission.as_ref().is_some_and(Permit::is_wanted)
     }
 
-    /// Returns the budget of a pipeline that was idle since the last tick. Its client keeps the window,
-    /// and the next large message asks for the budget again.
+    /// Releases the permit for sending ahead if the pipeline has been idle since the last tick. The client keeps the window that it was granted, and the next large message acquires the permit again.
     pub(super) fn shrink(&mut self) {
         if !self.has_moved && self.withheld_bytes == 0 {
             self.ahead = None;
         }
     }
 
-    /// Adds the current message to the sums of its connection, if it is large.
+    /// Adds the current message to the upload statistics of its connection, if the message needs admission.
     pub(super) fn add_to(&self, uploads: &mut Uploads) {
         match &self.admission {
             Some(claim) if claim.is_waiting() => {
-                uploads.blocked_requests += usize::from(!self.has_ended);
+                if !self.has_ended {
+                    uploads.blocked_requests += 1;
+                }
                 uploads.waiting_bytes += self.withheld_bytes;
             }
             Some(_) if !self.is_admission_used => {
@@ -233,8 +234,9 @@ impl<S: RequestBody> Body<S> {
         }
     }
 
-    /// Admits a waiting message with memory from `room_bytes`, if its client has more to send. Returns
-    /// false if that memory does not suffice. Either way, the message no longer waits.
+    /// Ends the wait of a message that waits for admission while its client still has bytes to send.
+    ///
+    /// If the message fits in `room_bytes`, admits it outside the request budget and subtracts its size. Otherwise withdraws it from the queue and returns false, and the caller must reject the call.
     pub(super) fn stop_waiting(
         &mut self,
         budgets: &RequestBudgets,
@@ -246,7 +248,7 @@ impl<S: RequestBody> Body<S> {
 
         let needed_bytes = self.decoder.needed_bytes(self.small_bytes(budgets));
         let Some(left_bytes) = room_bytes.checked_sub(needed_bytes) else {
-            // A refused pipeline stays open until its client has read the results.
+            // Leave the budget's queue now, because a rejected pipeline stays open until its client has read the results.
             self.admission = None;
             return false;
         };
@@ -258,9 +260,9 @@ impl<S: RequestBody> Body<S> {
         true
     }
 
-    /// Charges the buffered bytes. After a failure they are gone, and no further message may be read.
+    /// Charges the buffered bytes that no other permit covers to the buffer budget. If they do not fit, discards them and fails, and the caller must not read another message.
     fn charge(&mut self, budgets: &RequestBudgets) -> Result<(), Abort> {
-        // An admission covers one message, and not the bytes that follow it.
+        // An admission permit covers one message, but not the bytes of later messages.
         let mut covered_bytes = self.ahead.as_ref().map_or(0, Permit::amount);
         if !self.is_admission_used && self.admission.as_ref().is_some_and(|it| !it.is_waiting()) {
             covered_bytes += PREFIX_BYTES + self.decoder.needed_bytes(self.small_bytes(budgets));
@@ -273,21 +275,20 @@ impl<S: RequestBody> Body<S> {
             return Ok(());
         }
 
-        // A refused pipeline stays open until its client has read the results.
+        // Free the buffer now, because a rejected pipeline stays open until its client has read the results.
         self.decoder.clear();
         Err(Error::Overloaded(Overload::WaitingRequests).into())
     }
 
-    /// Returns the bytes that the client may send beyond its window, while a message is incomplete.
+    /// Returns how many bytes the client may send in addition to its normal window, while a message is incomplete. For a pipeline with a large message, first tries to acquire the permit for sending ahead.
     fn ahead_bytes(&mut self, budgets: &RequestBudgets, needed_bytes: usize) -> usize {
-        // Further messages follow in a pipeline. With window for only one at a time, each would take a
-        // round trip.
+        // In a pipeline, more messages follow this one. If the window covered only one message at a time, each message would cost a round trip.
         if self.method == Method::Pipeline && needed_bytes > budgets.small_request_bytes {
             let permit = || budgets.window_bytes.permit(budgets.client);
             let _fits = self.ahead.get_or_insert_with(permit).resize(budgets.pipeline_ahead_bytes);
         }
 
-        // The first bytes of a body count as small, whatever size its head states.
+        // An incomplete body counts as small while few bytes have arrived, whatever its `Content-Length` says. No budget covers the rest yet, so it gets no window for the rest.
         let is_covered = self.admission.is_some() || self.method == Method::Pipeline;
         let missing_bytes = if is_covered { self.decoder.missing_bytes() } else { 0 };
         missing_bytes.max(self.ahead.as_ref().map_or(0, Permit::amount))
@@ -308,6 +309,7 @@ impl<S: RequestBody> Body<S> {
         Ok(true)
     }
 
+    /// Polls for the next complete message, which must pass admission if it is large, and returns flow-control window for the bytes that were consumed. Returns `None` at the end of a bidirectional stream.
     fn poll_admitted(
         &mut self,
         budgets: &mut RequestBudgets,
@@ -315,16 +317,19 @@ impl<S: RequestBody> Body<S> {
     ) -> Poll<Result<Option<Bytes>, Abort>> {
         let small_bytes = self.small_bytes(budgets);
         let work_bytes = &mut budgets.work_bytes;
+        // Yield if this time slice has already done much decompression or translation.
         if *work_bytes >= Limits::MAX_MESSAGE_BYTES && self.decoder.translates() {
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
+
         let is_complete = loop {
             let is_complete = self.decoder.is_complete(self.has_ended, work_bytes)?;
             if is_complete || !self.read(cx)? {
                 break is_complete;
             }
         };
+        // A large message waits here for the request budget, and gets no window meanwhile.
         let needed_bytes = self.decoder.needed_bytes(small_bytes);
         if needed_bytes > small_bytes || self.admission.is_some() {
             let permit = || budgets.request_bytes.permit(budgets.client);
@@ -336,7 +341,8 @@ impl<S: RequestBody> Body<S> {
             }
             self.decoder.reserve();
         }
-        // The bytes of later messages stay withheld.
+
+        // Return window only for the current message. Later messages in the buffer are not admitted yet.
         let released_bytes = self.withheld_bytes.saturating_sub(self.decoder.later_bytes());
         let ahead_bytes = if is_complete { 0 } else { self.ahead_bytes(budgets, needed_bytes) };
         self.stream.release(released_bytes, ahead_bytes);
@@ -345,12 +351,15 @@ impl<S: RequestBody> Body<S> {
         if !is_complete {
             return Poll::Pending;
         }
+
         let message = self.decoder.take(small_bytes, &mut budgets.work_bytes)?;
+        // The size of a compressed or translated message was only an estimate until now.
         if let (Some(permit), Some(message)) = (&mut self.admission, &message)
             && self.decoder.translates()
         {
             permit.charge(self.method.decoded_bytes(message.len(), Some(message), budgets.txn));
         }
+
         budgets.received_bytes += message.as_ref().map_or(0, Bytes::len);
         Poll::Ready(Ok(message))
     }

@@ -1,4 +1,4 @@
-//! The state of one open call, in each of its stages. `calls.rs` moves it between them.
+//! The state of one open call in each of its stages: receiving the request, waiting for the service, and sending the response. `calls.rs` moves calls between the stages.
 
 use std::sync::Arc;
 use std::task::Waker;
@@ -12,21 +12,22 @@ use super::route::CallOptions;
 use super::streaming::Streaming;
 use crate::service::{CallId, Head, Page, Source};
 
-/// The state common to all open calls.
+/// The state that an open call has in every stage.
 pub(super) struct Call {
+    /// The number that identifies the call within its connection.
     pub(super) token: u64,
     pub(super) options: CallOptions,
     pub(super) source: Arc<Source>,
     pub(super) began: Instant,
     pub(super) deadline: Option<Instant>,
-    /// `None` until the service has the request.
+    /// The id by which the service refers to the call. `None` until the request is passed to the service.
     pub(super) id: Option<CallId>,
-    /// The health page whose check the service has.
+    /// If the call serves a health page: the page, while the service runs one of its checks.
     pub(super) page: Option<Box<Page>>,
 }
 
 impl Call {
-    /// Returns the head for the service, once a request of this size is read.
+    /// Builds the description of the caller and the call's options for the service, after a request of `request_bytes` has been read.
     pub(super) fn head(&self, remote: &Remote, request_bytes: usize, now: Instant) -> Head {
         let ms = |from: Instant, to: Instant| {
             if from == to { 0 } else { (to - from).as_millis() as u64 }
@@ -42,7 +43,7 @@ impl Call {
             backup_format: self.options.backup_format,
             source: Some(Arc::clone(&self.source)),
             request_bytes: request_bytes as u32,
-            // A page has waited for its earlier checks.
+            // For a health page, the time since the start was spent on earlier checks, not on receiving a request.
             request_ms: if self.page.is_some() { 0 } else { ms(self.began, now) as u32 },
         }
     }
@@ -61,14 +62,16 @@ pub(super) struct Waiting<R> {
     pub(super) responder: R,
 }
 
-/// A call whose response takes several turns.
+/// A call whose response cannot be sent at once: a stream, a large message, or a response to a slow client.
 pub(super) struct Sending<R: Responder> {
     pub(super) call: Call,
     pub(super) streaming: Streaming<R>,
+    /// Marks this call as ready to make progress, and wakes the connection.
     pub(super) waker: Waker,
 }
 
 impl<R: Responder> Sending<R> {
+    /// Returns the reader of the client's messages. Panics unless the call is a bidirectional stream.
     pub(super) fn requests(&mut self) -> &mut Body<R::Body> {
         self.streaming.requests.as_mut().expect("it is a two-way stream")
     }

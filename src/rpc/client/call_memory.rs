@@ -1,17 +1,17 @@
-//! Charges the calls of one connection to the buffer budget of its client: open calls, and failures
-//! that wait because the client reads nothing.
+//! Charges the memory of one connection's calls to its client's buffer budget. That covers open calls, and error responses that pile up because the client does not read.
 
 use std::net::IpAddr;
 
 use crate::service::{Budget, Permit};
 
-/// The memory of an open call with a small request.
+/// The estimated memory of an open call with a small request.
 const CALL_BYTES: usize = 2 << 10;
-/// The memory of a failure that was not sent: a status has a message of up to 1 KiB, and details.
+/// The estimated memory of an unsent error response: a status message of up to 1 KiB, and its details.
 const FAILURE_BYTES: usize = 4 << 10;
 
+/// The permits for the open calls and the unsent error responses of one connection.
 pub(super) struct CallMemory {
-    /// Covers the most calls that were open since the last tick, so most calls cost nothing here.
+    /// The permit for the peak number of open calls since the last tick. It shrinks only at a tick, so most calls need not update the budget.
     open: Permit,
     unsent: Permit,
     is_exhausted: bool,
@@ -23,29 +23,29 @@ impl CallMemory {
         CallMemory { open, unsent, is_exhausted: false }
     }
 
-    /// Returns true if one call more than `open_calls` may be open.
+    /// Reserves memory for one more call than `open_calls`. Returns false if the client's budget is exhausted.
     pub(super) fn admits(&mut self, open_calls: usize, is_renewal: bool) -> bool {
         let bytes = (open_calls + 1) * CALL_BYTES;
         bytes <= self.open.amount() || self.open.resize_for(is_renewal, bytes)
     }
 
-    /// Returns the memory that `open_calls` do not need.
+    /// Shrinks the reservation to what `open_calls` need, and releases the rest to the budget.
     pub(super) fn shrink(&mut self, open_calls: usize) {
         let _fits = self.open.resize(open_calls * CALL_BYTES);
     }
 
-    /// Counts a failure that the socket has no room for.
+    /// Charges for an error response that must stay in memory because the socket's send buffer is full.
     pub(super) fn keep_failure(&mut self) {
         self.is_exhausted |= !self.unsent.resize(self.unsent.amount() + FAILURE_BYTES);
     }
 
-    /// Notes that the socket has room for everything that was written.
+    /// Releases the charge for unsent error responses, once the socket's send buffer has space again.
     pub(super) fn all_written(&mut self) {
         self.unsent.charge(0);
         self.is_exhausted = false;
     }
 
-    /// Returns true if the client left more failures unread than its account holds.
+    /// Returns true if the client has left more error responses unread than its budget allows.
     pub(super) fn is_exhausted(&self) -> bool {
         self.is_exhausted
     }

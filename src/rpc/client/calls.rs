@@ -1,11 +1,11 @@
-//! The open calls of one connection.
+//! Tracks the open calls of one connection, and moves each through its stages.
 //!
 //! ```text
-//!             request complete            a response that fits the window
-//!  Receiving ------------------> Waiting ---------------------------------> ended
-//!                                   | any other output                        ^
-//!                                   v                                         |
-//!  a two-way stream -----------> Sending -------------------------------------+
+//!                 request complete              a response that fits the window
+//!  ReceivingCall ------------------> WaitingCall -------------------------------> ended
+//!                                         | any other output                        ^
+//!                                         v                                         |
+//!  a bidirectional stream ---------> SendingCall -----------------------------------+
 //! ```
 //!
 //! A call also ends when it is cancelled, at its deadline, or with the connection.
@@ -49,11 +49,11 @@ use crate::service::{
 use dense_map::DenseMap;
 use pipeline::{Piped, Pipeline};
 
-/// The size of the buffer that small responses are written into.
+/// The minimum allocation size of the buffer into which small responses are encoded.
 const ANSWER_BLOCK_BYTES: usize = 4 << 10;
 const TOO_MANY_CALLS: Error = Error::Overloaded(Overload::OpenCalls);
 
-/// All open calls of a connection. A token is in exactly one of `receiving`, `waiting`, `sending` and `piped`.
+/// All open calls of one connection. Each call is identified by a token, a number that is unique within the connection, and is in exactly one of `receiving`, `waiting`, `sending` and `piped`.
 pub(super) struct Calls<B: Backend, R: Responder> {
     port: Rc<Port<B>>,
     remote: Remote,
@@ -61,31 +61,30 @@ pub(super) struct Calls<B: Backend, R: Responder> {
     inbox: Rc<Inbox>,
     budgets: RequestBudgets,
     memory: CallMemory,
-    /// Responses are encoded here and then split off.
+    /// The buffer into which small responses are encoded. Each is then split off, so that many share one allocation.
     out: BytesMut,
     next_token: u64,
     receiving: BTreeMap<u64, Receiving<R>>,
     waiting: HashMap<u64, Waiting<R>, FixedState>,
     sending: HashMap<u64, Box<Sending<R>>, FixedState>,
-    /// The calls within pipelines.
+    /// The individual calls that arrived inside pipeline streams.
     piped: DenseMap<Piped>,
-    /// Those of `sending` that are pipelines.
+    /// The additional state of each call in `sending` that is a pipeline stream.
     pipelines: HashMap<u64, Box<Pipeline>, FixedState>,
-    /// Those of `sending` that can make progress.
+    /// The tokens of the calls in `sending` that were woken and can make progress.
     ready: Arc<ReadyStreams>,
     /// The deadlines of the calls that have one, earliest first.
     deadlines: BTreeSet<(Instant, u64)>,
-    /// This connection's part of [`Port::incomplete_requests`].
+    /// The number that this connection currently contributes to [`Port::incomplete_requests`].
     counted_requests: usize,
     is_draining: bool,
-    /// The bytes that the socket has room for in this pass. Responses beyond them wait in
-    /// `sending`.
+    /// The number of bytes that can still be written to the socket's send buffer in this pass. Responses that do not fit wait in `sending`.
     room_bytes: usize,
-    /// The time for which bytes have waited in the socket while the client took none.
+    /// The time for which the client has read nothing from its socket, although bytes were waiting for it.
     unread_ms: u64,
-    /// The start of this pass. One clock reading serves all calls that begin or end in it.
+    /// The start time of the current pass of the connection's loop. All calls that begin or end in the pass use it, which saves reading the clock for each.
     now: Instant,
-    /// See [`Usage::last`].
+    /// The time of the last response or end of a call, from which idleness is measured. See [`Usage::last`].
     last_used: Instant,
 }
 
@@ -117,19 +116,20 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         }
     }
 
-    /// Returns true if outputs of the service wait to be written.
+    /// Returns true if the inbox has outputs of the service that are not processed yet.
     pub(super) fn has_outputs(&self) -> bool {
         !self.inbox.is_empty()
     }
 
-    /// Returns true if responses wait for room in the socket.
+    /// Returns true if responses are ready to continue, but have not been written, for example because the socket's send buffer was full.
     pub(super) fn is_held_back(&self) -> bool {
         self.ready.len() > 0
     }
 
-    /// Ends the calls that would last as long as their client wants, so that it resumes them elsewhere.
+    /// Ends the calls that have no natural end, such as watches, because the server shuts down. Their clients then resume them at another member.
     pub(super) fn drain(&mut self) {
         self.is_draining = true;
+
         let calls = self
             .waiting
             .values()
@@ -137,16 +137,18 @@ impl<B: Backend, R: Responder> Calls<B, R> {
             .chain(self.sending.values().map(|it| &it.call));
         let endless = calls.filter(|call| call.options.method.is_endless());
         let watch_of = |call: &Call| call.id.filter(|_| call.options.method == Method::Watch);
+
         for (token, watch) in Vec::from_iter(endless.map(|call| (call.token, watch_of(call)))) {
             match (self.pipelines.get_mut(&token), watch) {
                 (Some(pipeline), _) => pipeline.stop(Ok(())),
-                // The service ends these, because quiet watches may need a last response.
+                // The service ends a watch stream itself, because an idle watch may need a final response first.
                 (None, Some(id)) => self.port.backend.send(id, Input::Drain),
                 (None, None) => self.abort(token, |_| Error::ShuttingDown.into()),
             }
         }
     }
 
+    /// Returns the state by which the connection is ranked for eviction and checked for idleness.
     pub(super) fn usage(&self, is_established: bool) -> Usage {
         let is_busy =
             !self.receiving.is_empty() || !self.waiting.is_empty() || !self.sending.is_empty();
@@ -158,17 +160,18 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         self.deadlines.first().map(|(deadline, _)| *deadline)
     }
 
+    /// Resets the limit on decompression and translation work, at the start of the connection's time slice.
     pub(super) fn begin_turn(&mut self) {
         self.budgets.work_bytes = 0;
     }
 
-    /// Begins another pass of the connection's turn. The socket has room for `room_bytes`.
+    /// Records the time and the free space in the socket's send buffer, at the start of each pass of the connection's loop.
     pub(super) fn begin_pass(&mut self, now: Instant, room_bytes: usize) {
         self.now = now;
         self.room_bytes = room_bytes;
     }
 
-    /// Returns true if the client has left more failures unread than its account holds.
+    /// Returns true if the client has left more error responses unread than its budget allows. First releases their charge if the socket's send buffer has space again.
     pub(super) fn has_too_many_failures(&mut self, room_bytes: usize) -> bool {
         if room_bytes > 0 {
             self.memory.all_written();
@@ -188,6 +191,7 @@ impl<B: Backend, R: Responder> Calls<B, R> {
                 return drop(self.reply(responder, *response));
             }
         };
+
         let method = options.method;
         let source = self.remote.source(&head.headers);
         let call = self.new_call(options, source);
@@ -195,11 +199,13 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         if !self.memory.admits(self.open_calls(), row.mode == Mode::Renew) {
             return self.fail(call, responder, TOO_MANY_CALLS.into());
         }
+
         match route {
             Route::Page(page) => return self.check(call, responder, page),
             Route::Metrics => return self.send_metrics(call, responder),
             _ => {}
         }
+
         let decoder = call.options.decoder(self.budgets.txn, &head.headers);
         let receiving = Receiving { call, body: Body::new(body, method, decoder), responder };
         if row.shape == Shape::Duplex {
@@ -209,14 +215,14 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         }
     }
 
-    /// Continues the calls whose request is incomplete.
+    /// Reads more of each request that is still incomplete.
     pub(super) fn poll_receiving(&mut self, cx: &mut Context<'_>) {
         for (_, receiving) in std::mem::take(&mut self.receiving) {
             self.receive(receiving, cx);
         }
     }
 
-    /// Handles the outputs of the service that have arrived.
+    /// Processes all outputs of the service that are in the inbox.
     pub(super) fn take_outputs(&mut self) {
         while let Some((token, output)) = self.inbox.pop() {
             if let Some(waiting) = self.waiting.remove(&token) {
@@ -229,7 +235,7 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         }
     }
 
-    /// Continues the responses that are ready, while the socket has room.
+    /// Continues the responses that were woken, until the socket's send buffer is full.
     pub(super) fn poll_sending(&mut self) {
         for _ in 0..self.ready.len() {
             if self.room_bytes == 0 {
@@ -245,7 +251,8 @@ impl<B: Backend, R: Responder> Calls<B, R> {
     pub(super) fn end_cancelled(&mut self, cx: &mut Context<'_>) {
         let receiving = self.receiving.iter_mut().map(|(token, it)| (*token, &mut it.responder));
         let waiting = self.waiting.iter_mut().map(|(token, it)| (*token, &mut it.responder));
-        // The others are woken, unless the socket has no room.
+
+        // A cancellation wakes a sending call, and `poll_sending` then ends it. But `poll_sending` does nothing while the socket's send buffer is full, so in that case check these calls here.
         let sending =
             self.sending.iter_mut().take(if self.room_bytes == 0 { usize::MAX } else { 0 });
         let sending = sending.filter_map(|(token, it)| {
@@ -255,6 +262,7 @@ impl<B: Backend, R: Responder> Calls<B, R> {
                 .is_cancelled(&mut Context::from_waker(&it.waker))
                 .then_some(*token)
         });
+
         let cancelled = receiving
             .chain(waiting)
             .filter_map(|(token, responder)| responder.is_cancelled(cx).then_some(token));
@@ -275,17 +283,21 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         }
     }
 
-    /// Fails the calls that have waited too long for their client. `has_read` tells whether the client
-    /// has taken bytes from its socket since the last tick, or none wait. Returns true if it has taken
-    /// none for too long.
+    /// Runs the periodic timeout checks, and fails the calls whose client sends or reads too slowly.
+    ///
+    /// `has_read` is true if the client has read from its socket since the last tick, or no bytes are waiting for it. Returns true if the client has read nothing for too long, and the connection must be closed.
     pub(super) fn tick(&mut self, has_read: bool) -> bool {
         self.memory.shrink(self.open_calls());
         self.piped.shrink();
+
         let limits = self.port.limits;
         let max_receiving = Duration::from_millis(limits.max_receiving_ms);
+        // Requests that arrive too slowly.
         let unfinished = self.receiving.iter_mut().filter_map(|(token, it)| {
             (it.body.blocks_others() || it.call.began + max_receiving < self.now).then_some(*token)
         });
+
+        // Responses that are not read, and streams whose stalled message holds budget that others need.
         let unread = self.sending.iter_mut().filter_map(|(token, sending)| {
             let Streaming { outflow, requests, .. } = &mut sending.streaming;
             requests.iter_mut().for_each(Body::shrink);
@@ -294,23 +306,25 @@ impl<B: Backend, R: Responder> Calls<B, R> {
             (outflow.tick(limits.tick_ms) > limits.max_unread_stream_ms || blocks_others)
                 .then_some(*token)
         });
+
         for token in unfinished.chain(unread).collect::<Vec<_>>() {
             self.abort(token, |call| match call.id {
                 Some(_) => call.options.method.unsent(Error::Unread).into(),
                 None => Error::Overloaded(Overload::SlowRequest).into(),
             });
         }
+
         self.unread_ms = if has_read { 0 } else { self.unread_ms + limits.tick_ms };
         self.unread_ms > limits.max_unread_ms
     }
 
-    /// Returns about the number of open calls, with cancelled ones that the service works on.
+    /// Returns the approximate number of open calls, including cancelled ones that the service has not ended yet.
     fn open_calls(&self) -> usize {
         self.receiving.len() + self.inbox.expected().max(self.piped.len()) + self.sending.len()
     }
 }
 
-/// The transitions between the tables.
+/// The transitions of a call between `receiving`, `waiting` and `sending`.
 impl<B: Backend, R: Responder> Calls<B, R> {
     fn new_call(&mut self, options: CallOptions, source: Arc<Source>) -> Call {
         self.port.observer.call_began(options.method);
@@ -327,13 +341,14 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         call
     }
 
-    /// Gives a call a new token and its deadline.
+    /// Assigns a new token to a call, and starts its timeout.
     fn begin(&mut self, call: &mut Call) {
         call.token = self.next_token;
         self.next_token += 1;
         self.set_deadline(call, call.options.timeout);
     }
 
+    /// Replaces the deadline of a call by one that is `timeout` from now.
     fn set_deadline(&mut self, call: &mut Call, timeout: Option<Duration>) {
         if let Some(deadline) = call.deadline {
             self.deadlines.remove(&(deadline, call.token));
@@ -343,23 +358,27 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         self.deadlines.extend(call.deadline.map(|deadline| (deadline, call.token)));
     }
 
+    /// Reads more of a call's request, and passes the request to the service once it is complete.
     fn receive(&mut self, mut receiving: Receiving<R>, cx: &mut Context<'_>) {
         let Poll::Ready(message) = receiving.body.poll_message(&mut self.budgets, cx) else {
             self.receiving.insert(receiving.call.token, receiving);
             return;
         };
+
         let Receiving { mut call, body, responder } = receiving;
         let passed = match message {
             Ok(message) => self.pass_on(&mut call, Ok(message), body.admission),
             Err(Abort::Failed(error)) => self.pass_on(&mut call, Err(error), None),
             Err(Abort::Gone) => return self.end(&call, CallEnd::Cancelled),
         };
+
         match passed {
             Ok(()) => drop(self.waiting.insert(call.token, Waiting { call, responder })),
             Err(error) => self.fail(call, responder, error.into()),
         }
     }
 
+    /// Opens a bidirectional stream. The service gets an empty first request, and later asks for the client's messages.
     fn open_duplex(&mut self, Receiving { mut call, body, responder }: Receiving<R>) {
         match self.decode(&call, Bytes::new()) {
             Ok(request) => {
@@ -374,11 +393,11 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         }
     }
 
-    /// Handles the first output of the service.
+    /// Handles the first output of the service for a call: starts the response, fails the call, or records the result of a health check.
     fn answer(&mut self, Waiting { mut call, responder }: Waiting<R>, output: Output) {
         match (output, call.page.take()) {
             (output, Some(mut page)) => {
-                // Only the size of a value makes a response large, and a check reads none.
+                // A health check reads no value, so its response is always small and arrives as `Output::End`.
                 page.record(if let Output::End(result) = output { result } else { Ok(None) });
                 self.check(call, responder, page);
             }
@@ -387,7 +406,7 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         }
     }
 
-    /// Begins a response. Most of gRPC fit the client's window, and are sent whole.
+    /// Starts a successful response. A unary gRPC response that fits the client's window, as most do, is sent at once. Any other response moves to `sending`.
     fn respond(&mut self, call: Call, mut responder: R, output: Output) {
         let mut has_begun = false;
         if let Output::End(Ok(Some(response))) | Output::Last(response) = &output
@@ -398,6 +417,7 @@ impl<B: Backend, R: Responder> Calls<B, R> {
                 return self.end(&call, CallEnd::Cancelled);
             }
             has_begun = true;
+
             let bytes = PREFIX_BYTES + response.len_bytes();
             if bytes <= self.room_bytes && responder.admits(bytes) {
                 let trailers = grpc::success(call.options.method.row().api);
@@ -405,11 +425,13 @@ impl<B: Backend, R: Responder> Calls<B, R> {
                 return self.end(&call, sent.map_or(CallEnd::Cancelled, |()| CallEnd::Succeeded));
             }
         }
+
         let mut sending = self.begin_sending(call, responder, None);
         sending.streaming.outflow.has_begun = has_begun;
         self.queue(sending, output);
     }
 
+    /// Encodes a response as one gRPC message. `bytes` is its size including the prefix.
     fn encode_whole(&mut self, response: &Response, bytes: usize) -> Bytes {
         self.count_moved(bytes);
         if self.out.capacity() < bytes {
@@ -440,7 +462,7 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         Box::new(Sending { call, streaming, waker })
     }
 
-    /// Queues an output for [`poll_sending`](Calls::poll_sending).
+    /// Stores an output of the service in its call, and wakes the call so that [`poll_sending`](Calls::poll_sending) sends it.
     fn queue(&mut self, mut sending: Box<Sending<R>>, output: Output) {
         if let Output::More(response) | Output::Last(response) | Output::End(Ok(Some(response))) =
             &output
@@ -460,16 +482,18 @@ impl<B: Backend, R: Responder> Calls<B, R> {
             Output::End(Ok(response)) => (response, NextStep::Finish),
             Output::End(Err(error)) => return self.finish(*sending, Err(error.into())),
         };
-        // The service counts only large responses. If the client leaves too many small ones unread, its
-        // next calls are refused.
+
+        // The service budgets only large responses, so small ones are charged to the buffer budget here. If the client leaves too many of them unread, its next calls are rejected.
         let bytes = streaming.response.as_ref().map(Encode::len_bytes);
         if let Some(bytes) = bytes.filter(|bytes| *bytes <= self.port.limits.small_response_bytes) {
             streaming.buffer.charge(bytes);
         }
+
         sending.waker.wake_by_ref();
         self.sending.insert(sending.call.token, sending);
     }
 
+    /// Sends as much of a call's response as the client's window allows, and passes the resulting inputs to the service.
     fn send(&mut self, mut sending: Box<Sending<R>>) {
         let waker = sending.waker.clone();
         let cx = &mut Context::from_waker(&waker);
@@ -477,6 +501,7 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         if streaming.outflow.responder.is_cancelled(cx) {
             return self.finish(*sending, Err(Abort::Gone));
         }
+
         let moved_before = streaming.outflow.moved_bytes;
         let polled = match call.options.method {
             Method::Pipeline => self.poll_pipeline(&mut sending, cx),
@@ -492,6 +517,7 @@ impl<B: Backend, R: Responder> Calls<B, R> {
                 }
             },
         };
+
         self.count_moved(sending.streaming.outflow.moved_bytes - moved_before);
         match polled {
             Poll::Pending => drop(self.sending.insert(sending.call.token, sending)),
@@ -499,13 +525,13 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         }
     }
 
-    /// Counts the bytes of a response, and those of the requests since the last one.
+    /// Subtracts `sent_bytes` from the free space in the send buffer. Reports them to the metrics, together with the request bytes received since the last report.
     fn count_moved(&mut self, sent_bytes: usize) {
         self.room_bytes = self.room_bytes.saturating_sub(sent_bytes);
         self.port.observer.moved(std::mem::take(&mut self.budgets.received_bytes), sent_bytes);
     }
 
-    /// Ends the open call `token`, in whichever table it is.
+    /// Ends the open call `token` in whichever stage it is, for the reason that `cause` returns.
     fn abort(&mut self, token: u64, cause: impl FnOnce(&Call) -> Abort) {
         if let Some(Receiving { call, responder, .. }) = self.receiving.remove(&token) {
             let abort = cause(&call);
@@ -527,7 +553,7 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         }
     }
 
-    /// Ends a call whose response has not begun.
+    /// Ends a call whose response has not begun. Sends the error unless the client is gone.
     fn fail(&mut self, call: Call, responder: R, abort: Abort) {
         let Abort::Failed(error) = abort else { return self.end(&call, CallEnd::Cancelled) };
         let CallOptions { method, codec, .. } = call.options;
@@ -537,7 +563,7 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         self.end(&call, sent.map_or(CallEnd::Cancelled, |()| CallEnd::Failed(status.code)));
     }
 
-    /// Sends a small response, whether or not the client reads.
+    /// Queues a small, complete response without waiting for the client to read. If the send buffer is full, the response is charged to the client's budget.
     fn reply(&mut self, responder: R, response: http::Response<Bytes>) -> Result<(), Abort> {
         if self.room_bytes == 0 {
             self.memory.keep_failure();
@@ -546,10 +572,11 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         responder.reply(response)
     }
 
-    /// Ends a call of `sending`.
+    /// Ends a call that was removed from `sending`, and sends its final status.
     fn finish(&mut self, Sending { call, streaming, .. }: Sending<R>, result: Result<(), Abort>) {
         let outflow = streaming.outflow;
         let &CallOptions { method, codec, .. } = &call.options;
+
         let mut failure = match self.end_pipeline(call.token, result) {
             Ok(()) => None,
             Err(Abort::Failed(error)) if outflow.has_begun => {
@@ -558,24 +585,26 @@ impl<B: Backend, R: Responder> Calls<B, R> {
             }
             Err(abort) => return self.fail(call, outflow.responder, abort),
         };
+
         if let Some(status) = failure.as_mut().filter(|_| method == Method::Pipeline) {
             status
                 .message
                 .insert_str(0, "the results so far stand; for the rest of the pipeline: ");
         }
+
         let end =
             failure.as_ref().map_or(CallEnd::Succeeded, |status| CallEnd::Failed(status.code));
         self.end(&call, outflow.finish(failure.as_ref()).map_or(CallEnd::Cancelled, |()| end));
     }
 
-    /// Closes and counts a call that has left its table.
+    /// Closes a call that was removed from its map, and reports its end to the metrics.
     fn end(&mut self, call: &Call, end: CallEnd) {
         self.close(call, end == CallEnd::Succeeded);
         self.last_used = self.now;
         self.port.observer.call_ended(call.options.method, end, self.now - call.began);
     }
 
-    /// Removes the deadline of a call, and tells the service unless that has ended it.
+    /// Removes the deadline of a call, and notifies the service unless the service has already ended the call.
     fn close(&mut self, call: &Call, is_sent: bool) {
         if let Some(deadline) = call.deadline {
             self.deadlines.remove(&(deadline, call.token));

@@ -1,4 +1,4 @@
-//! Selects the codec of a call: gRPC, JSON or a raw value.
+//! Dispatches the decoding of requests and the encoding of responses to the codec of a call: gRPC, JSON, or the raw values of `/kv/KEY`.
 
 use std::collections::VecDeque;
 
@@ -12,6 +12,7 @@ use super::raw::{self, RawDecoder, RawEncoder};
 use super::reply;
 use crate::service::{Api, Encode, Error, Method, Response, Status};
 
+/// The format of a call's request and response bodies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Codec {
     Grpc { is_gzip: bool },
@@ -19,14 +20,14 @@ pub(super) enum Codec {
     Raw,
 }
 
-/// Turns the bytes of a request body into messages in protobuf's encoding.
+/// Converts the bytes of a request body into protobuf-encoded messages.
 pub(super) enum Decoder {
     Grpc(GrpcDecoder),
     Json(Box<JsonDecoder>),
     Raw(Box<RawDecoder>),
 }
 
-/// Turns the responses of a call into the chunks of its body.
+/// Converts the responses of a call into the chunks of an HTTP body.
 pub(super) enum Encoder {
     Grpc(Dialect),
     Json(Box<JsonEncoder>),
@@ -34,6 +35,7 @@ pub(super) enum Encoder {
 }
 
 impl Codec {
+    /// Returns the status that reports `error` in the API that this codec and method belong to.
     pub(super) fn status(self, method: Method, error: &Error) -> Status {
         error.status(match self {
             Codec::Grpc { .. } => method.row().api,
@@ -42,8 +44,7 @@ impl Codec {
         })
     }
 
-    /// Returns the response to a call that has failed before its head. `served` is its method, if the
-    /// service has had the call.
+    /// Returns the response to a call that failed before its response headers were sent. `served` is the call's method if the request reached the service, and `None` otherwise.
     pub(super) fn failure(self, status: &Status, served: Option<Method>) -> http::Response<Bytes> {
         match self {
             Codec::Grpc { .. } => grpc::failure(status),
@@ -66,8 +67,9 @@ impl Decoder {
         }
     }
 
-    /// Returns whether the next message is complete, or the body has ended without one. The only message
-    /// of a call is complete at the end of the body. The methods below describe that message.
+    /// Returns true if the next message is complete, or the body has ended without one. If the call takes a single request, that is complete only at the end of the body.
+    ///
+    /// Call this first: the other methods refer to the next message as this method last found it.
     pub(super) fn is_complete(
         &mut self,
         has_ended: bool,
@@ -80,8 +82,7 @@ impl Decoder {
         }
     }
 
-    /// Returns the most memory that it needs once it is decoded. Up to `small_bytes`, the part that has
-    /// come so far may count instead.
+    /// Returns an upper bound for the memory of the next message once it is decoded. While at most `small_bytes` of the message have arrived, may return the size received so far instead.
     pub(super) fn needed_bytes(&self, small_bytes: usize) -> usize {
         match self {
             Decoder::Grpc(it) => it.needed_bytes(small_bytes),
@@ -90,7 +91,7 @@ impl Decoder {
         }
     }
 
-    /// Allocates its buffer once, in its final size.
+    /// Allocates the buffer for the whole next message at once, so that it does not grow in steps.
     pub(super) fn reserve(&mut self) {
         match self {
             Decoder::Grpc(it) => it.reserve(),
@@ -99,7 +100,7 @@ impl Decoder {
         }
     }
 
-    /// Returns the most bytes of it that have yet to arrive, or 0 if that is unknown.
+    /// Returns an upper bound for the bytes of the next message that have not arrived yet, or 0 if that is unknown.
     pub(super) fn missing_bytes(&self) -> usize {
         match self {
             Decoder::Grpc(it) => it.missing_bytes(),
@@ -108,7 +109,7 @@ impl Decoder {
         }
     }
 
-    /// Returns the number of buffered bytes that follow it.
+    /// Returns the number of buffered bytes after the end of the next message.
     pub(super) fn later_bytes(&self) -> usize {
         match self {
             Decoder::Grpc(it) => it.later_bytes(),
@@ -117,7 +118,7 @@ impl Decoder {
         }
     }
 
-    /// Removes it, once it is complete. A renewal may expand to `small_bytes`.
+    /// Removes and returns the next message, which must be complete. A compressed lease renewal may expand to at most `small_bytes`.
     pub(super) fn take(
         &mut self,
         small_bytes: usize,
@@ -130,7 +131,7 @@ impl Decoder {
         }
     }
 
-    /// Returns the memory that it keeps until further bytes come.
+    /// Prepares to keep the buffered bytes until more arrive, and returns the memory that they use.
     pub(super) fn keep(&mut self) -> usize {
         match self {
             Decoder::Grpc(it) => it.assembler.keep(),
@@ -139,21 +140,21 @@ impl Decoder {
         }
     }
 
-    /// Drops the buffered bytes of a two-way stream of gRPC. Any other call ends with its refusal.
+    /// Discards the buffered bytes of a gRPC call after a rejection. Only a bidirectional gRPC stream can outlive its rejection, so the other codecs need not do this.
     pub(super) fn clear(&mut self) {
         if let Decoder::Grpc(it) = self {
             it.assembler = Assembler::default();
         }
     }
 
-    /// Returns true if messages must be translated. That adds to `work_bytes`.
+    /// Returns true if messages must be decompressed or converted to protobuf. That work is added to `work_bytes`.
     pub(super) fn translates(&self) -> bool {
         !matches!(self, Decoder::Grpc(GrpcDecoder { is_gzip: false, .. }))
     }
 }
 
 impl Encoder {
-    /// Takes the next response, once the encoder [is empty](Encoder::is_empty).
+    /// Starts encoding the next response. Call it only when the encoder [is empty](Encoder::is_empty).
     pub(super) fn push(&mut self, response: Response, chunks: &mut VecDeque<Bytes>) {
         match self {
             Encoder::Grpc(_) => {
@@ -167,7 +168,7 @@ impl Encoder {
         }
     }
 
-    /// Appends further chunks of the last response. None is empty.
+    /// Appends the next chunks of the response that was last pushed. It never appends an empty chunk.
     pub(super) fn fill(&mut self, chunks: &mut VecDeque<Bytes>) {
         match self {
             Encoder::Grpc(_) => {}
@@ -176,6 +177,7 @@ impl Encoder {
         }
     }
 
+    /// Returns true if the last pushed response has been encoded completely.
     pub(super) fn is_empty(&self) -> bool {
         match self {
             Encoder::Grpc(_) => true,
@@ -184,12 +186,12 @@ impl Encoder {
         }
     }
 
-    /// Returns true if the head does not tell the result, so that it need not wait for a message.
+    /// Returns true if the call's status is sent in trailers. The response headers then do not depend on the result, and can be sent before the first message.
     pub(super) fn has_trailers(&self) -> bool {
         matches!(self, Encoder::Grpc(_))
     }
 
-    /// Returns the head of a success. `whole_bytes` is the size of the body, if that is known.
+    /// Returns the headers of a successful response. `whole_bytes` is the size of the whole body, if known.
     pub(super) fn head(&self, whole_bytes: Option<usize>) -> http::Response<()> {
         match self {
             Encoder::Grpc(_) => grpc::head(),
@@ -200,8 +202,7 @@ impl Encoder {
         }
     }
 
-    /// Returns the last bytes and the trailers, or `None` if the body cannot tell its `failure`.
-    /// `has_unsent` means that chunks are dropped.
+    /// Returns the last bytes and the trailers of a response, or `None` if the format cannot report `failure` at this point, so that the response must be aborted. `has_unsent` is true if encoded chunks are being discarded.
     pub(super) fn tail(
         &self,
         failure: Option<&Status>,

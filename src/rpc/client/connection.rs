@@ -1,16 +1,15 @@
 //! Serves one client connection in a single task, however many calls it has.
 //!
-//! Each time the task is woken it runs one turn, which ends with one send:
+//! Each time the task is woken it runs one time slice, which makes several passes over these steps and ends with one send:
 //!
 //! ```text
 //!  write the responses that are ready --+
 //!  drive HTTP: read, open new calls     |  repeated until nothing is left to do
 //!  continue requests and streams -------+
-//!  send the corked bytes
+//!  send all buffered bytes
 //! ```
 //!
-//! All that arrives during a turn, or while the store is busy, is handled together in the next
-//! turn. So batches grow with the load, without a timer.
+//! Everything that arrives during a time slice, or while the store is busy, is handled together in the next time slice. So batches grow with the load, without a timer.
 
 use std::io;
 use std::pin::Pin;
@@ -33,9 +32,9 @@ use super::turn::Turn;
 use crate::runtime::Timer;
 use crate::service::Limits;
 
-/// The most passes of one turn before other tasks may run.
+/// The maximum number of passes of the connection's loop in one time slice, before the task yields to others.
 const MAX_PASSES: usize = 16;
-/// The passes that a turn may make even after its [`QUANTUM`]. The second one writes what the first has queued.
+/// The number of passes that a time slice may make even if it has exceeded its [`QUANTUM`]. Two are needed, because the second pass writes what the first one has queued.
 const MIN_PASSES: usize = 2;
 
 /// The reason why a connection ended.
@@ -68,31 +67,31 @@ pub(super) enum ConnectionEnd {
 }
 
 impl ConnectionEnd {
-    /// Returns true if it points to a misconfigured or hostile client, or to a lost call.
+    /// Returns true if the reason deserves a warning in the log, because it points to a misconfigured or hostile client, or to a lost call.
     pub(super) fn is_notable(&self) -> bool {
         use ConnectionEnd::{Draining, Idle, Protocol, Socket};
         !matches!(self, Protocol(_) | Socket(_) | Idle | Draining)
     }
 }
 
-/// One version of HTTP, on one socket.
+/// The HTTP/1 or HTTP/2 side of one connection: it reads requests from the socket and writes responses to it.
 pub(super) trait Transport {
     type Responder: Responder;
 
+    /// Resets the transport's per-slice limits at the start of the connection's time slice.
     fn begin_turn(&mut self);
 
-    /// Returns the number of bytes that all responses may queue before the client must read.
+    /// Returns the number of bytes that can still be queued for the socket, by all responses together, before the client must read.
     fn room_bytes(&self) -> usize;
 
-    /// Reads, writes and opens calls until it has to wait. Ready when the connection is closed.
+    /// Reads, writes and opens calls until it would block. Returns `Ready` when the connection is closed.
     fn poll<B: Backend>(
         &mut self,
         calls: &mut Calls<B, Self::Responder>,
         cx: &mut Context<'_>,
     ) -> Poll<Result<(), ConnectionEnd>>;
 
-    /// Decides what the client may send next, and sends what the turn has queued. Returns the time
-    /// at which it needs another turn, even if nothing arrives.
+    /// Updates flow control, and sends the bytes that this time slice has queued. Returns the time at which the transport must be polled again, even if nothing arrives.
     fn end_turn<B: Backend>(
         &mut self,
         calls: &mut Calls<B, Self::Responder>,
@@ -100,11 +99,10 @@ pub(super) trait Transport {
         cx: &mut Context<'_>,
     ) -> Result<Option<Instant>, ConnectionEnd>;
 
-    /// See [`Usage::is_established`].
+    /// Returns true once the HTTP/2 handshake has finished, or the first HTTP/1 request has arrived. See [`Usage::is_established`].
     fn is_established(&self) -> bool;
 
-    /// Fails if the client is gone. Otherwise returns whether it has taken bytes since the last tick, or
-    /// none wait for it.
+    /// Runs the periodic liveness check, and fails if the client is gone or idle for too long. Otherwise returns true if the client has read bytes since the last tick, or no bytes are waiting for it.
     fn tick(
         &mut self,
         usage: Usage,
@@ -112,10 +110,10 @@ pub(super) trait Transport {
         cx: &mut Context<'_>,
     ) -> Result<bool, ConnectionEnd>;
 
-    /// Tells the client to begin no further call, and closes once the open ones have ended.
+    /// Starts a graceful shutdown: asks the client to start no new calls, and closes the connection once the open calls have ended.
     fn drain(&mut self);
 
-    /// Tells the client, as far as possible, that the connection ends now.
+    /// Notifies the client, on a best-effort basis, that the connection is closed immediately.
     fn evict(&mut self, cx: &mut Context<'_>);
 }
 
@@ -129,15 +127,17 @@ pub(super) struct ClientConnection<B: Backend, T: Transport> {
     drain: Pin<Box<WaitForCancellationFutureOwned>>,
     /// The time at which remaining calls are cut off. Set when the server starts to drain.
     drain_deadline: Option<Instant>,
+    /// The time of the next tick, which is the periodic check for slow and dead clients.
     next_tick: Instant,
-    /// A timer and the time at which it fires, which is never later than the next due event.
+    /// The connection's only timer, and the time at which it fires. That is never later than the next deadline or tick.
     alarm: Option<(Timer, Instant)>,
     turn: Arc<Turn>,
+    /// `turn` as a [`Waker`].
     waker: Waker,
 }
 
 impl<B: Backend, T: Transport> ClientConnection<B, T> {
-    /// Creates a connection. `task` asks for its next turn.
+    /// Creates a connection. Waking `task` schedules its next time slice.
     pub(super) fn new(
         transport: T,
         port: &Rc<Port<B>>,
@@ -161,9 +161,9 @@ impl<B: Backend, T: Transport> ClientConnection<B, T> {
         })
     }
 
-    /// Runs one turn.
+    /// Runs one time slice of the connection. Returns `Ready` when the connection has ended.
     ///
-    /// All code below polls with `self.waker`. Only `turn` calls the waker of the task itself.
+    /// Everything within the time slice is polled with the connection's own waker, a [`Turn`], which forwards a wake to the task only if this time slice does not handle it.
     pub(super) fn poll(&mut self) -> Poll<Result<(), ConnectionEnd>> {
         let waker = self.waker.clone();
         self.turn.begin();
@@ -175,11 +175,12 @@ impl<B: Backend, T: Transport> ClientConnection<B, T> {
     }
 
     fn run_turn(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), ConnectionEnd>> {
-        // Before new calls are read, so that the client knows that it may retry them.
+        // Check for eviction before reading new calls, so that the GOAWAY shows the client that those calls were not started and can be retried.
         if self.slot.is_evicted.get() {
             self.transport.evict(cx);
             return Poll::Ready(Err(ConnectionEnd::Evicted));
         }
+
         let now = Instant::now();
         self.calls.begin_pass(now, self.transport.room_bytes());
         self.poll_drain(now, cx)?;
@@ -194,7 +195,7 @@ impl<B: Backend, T: Transport> ClientConnection<B, T> {
 
             self.calls.begin_pass(pass_began, self.transport.room_bytes());
             self.calls.take_outputs();
-            // The steps below handle every wake that has come so far.
+            // Clear the wake flag: the steps below handle every wake so far, so only a later one needs another pass.
             self.turn.take_woken();
             if self.transport.poll(&mut self.calls, cx)?.is_ready() {
                 return Poll::Ready(Ok(()));
@@ -211,8 +212,10 @@ impl<B: Backend, T: Transport> ClientConnection<B, T> {
         if self.calls.has_too_many_failures(self.transport.room_bytes()) {
             return Poll::Ready(Err(ConnectionEnd::Unread));
         }
+
         let now = Instant::now();
         let transport_due = self.transport.end_turn(&mut self.calls, now, cx)?;
+        // Ask for another time slice if work is left that no event will signal.
         if !is_quiet || self.calls.is_held_back() && self.transport.room_bytes() > 0 {
             cx.waker().wake_by_ref();
         }
@@ -233,7 +236,7 @@ impl<B: Backend, T: Transport> ClientConnection<B, T> {
         if self.transport.is_established() { Ok(()) } else { Err(ConnectionEnd::Draining) }
     }
 
-    /// Handles expired deadlines, and clients that stall.
+    /// Fails the calls whose deadline has passed, runs the periodic checks for stalled clients if they are due, and enforces the drain timeout.
     fn poll_alarm(&mut self, now: Instant, cx: &mut Context<'_>) -> Result<(), ConnectionEnd> {
         self.calls.expire(now);
         if now >= self.next_tick {
@@ -241,23 +244,25 @@ impl<B: Backend, T: Transport> ClientConnection<B, T> {
             let usage = self.slot.usage.get();
             let tick = Duration::from_millis(limits.tick_ms);
             self.next_tick = now + tick;
+
             let has_read = self.transport.tick(usage, limits, cx)?;
             if self.calls.tick(has_read) {
                 return Err(ConnectionEnd::Unread);
             }
-            // Some clients ignore the notice of a shutdown while they make no call.
+
+            // Some clients ignore GOAWAY while they have no open call, so close an idle connection after one tick of the drain.
             if self.drain_deadline.is_some() && !usage.is_busy && now >= usage.last + tick {
                 return Err(ConnectionEnd::Draining);
             }
         }
+
         match self.drain_deadline {
             Some(deadline) if now >= deadline => Err(ConnectionEnd::DrainTimeout),
             Some(_) | None => Ok(()),
         }
     }
 
-    /// Makes sure that the task is woken for the next due event. A timer that fires too early does
-    /// no harm, so a set timer is replaced only by an earlier one.
+    /// Sets the timer so that the task is woken for the next deadline or tick. Firing early is harmless, so a running timer is replaced only by an earlier one.
     fn set_alarm(&mut self, transport_due: Option<Instant>, now: Instant, cx: &mut Context<'_>) {
         let due = [self.calls.next_deadline(), self.drain_deadline, transport_due]
             .into_iter()
@@ -266,6 +271,7 @@ impl<B: Backend, T: Transport> ClientConnection<B, T> {
         if self.alarm.as_ref().is_some_and(|(_, set)| *set > now && *set <= due) {
             return;
         }
+
         let mut timer = Timer::new(due.saturating_duration_since(now));
         if timer.poll(cx).is_ready() {
             cx.waker().wake_by_ref();

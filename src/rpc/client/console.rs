@@ -1,8 +1,6 @@
-//! Serves the files of the console at `/ui/`. They are in `src/console/`, and part of the binary.
+//! Serves the files of the web console at `/ui/`. They are in `src/console/`, and are embedded in the binary.
 //!
-//! The files hold no data, so a link from any page may open them. The console then calls the gateway
-//! from its own origin, with the rights of its user. A content security policy forbids other sources, inline
-//! scripts and framing.
+//! The files contain no data from the store, so a link from any page may open them. The console then calls the JSON gateway from its own origin, with the permissions of its user. A content security policy forbids other sources, inline scripts and framing.
 
 use bytes::Bytes;
 use http::header::{
@@ -12,12 +10,12 @@ use http::header::{
 use http::request::Parts;
 use http::{Method as Verb, Response, StatusCode};
 
-/// Allows only the console's own files and calls. No string can become markup or a script.
+/// The content security policy. It allows only the console's own files and requests, and uses Trusted Types so that no string can become markup or a script.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
     connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
     require-trusted-types-for 'script'; trusted-types 'none'";
 
-/// Makes a table of names and contents.
+/// Embeds the named files of `src/console/` as a table of `(name, contents)` pairs.
 macro_rules! files {
     ($($name:literal),+ $(,)?) => { &[$(($name, include_str!(concat!("../../console/", $name)))),+] };
 }
@@ -56,7 +54,7 @@ pub(super) const FILES: &[(&str, &str)] = files![
     "value.js",
 ];
 
-/// Returns the response to a request for the console, or `None` if it has no such path.
+/// Returns the response to a request for a file of the console, or `None` if the path does not belong to the console.
 pub(super) fn respond(head: &Parts) -> Option<Response<Bytes>> {
     let is_read = matches!(head.method, Verb::GET | Verb::HEAD);
     let file = match head.uri.path() {
@@ -65,22 +63,25 @@ pub(super) fn respond(head: &Parts) -> Option<Response<Bytes>> {
         "/ui/" => Some(FILES[0]),
         path => Some(*FILES.iter().find(|(name, _)| path.strip_prefix("/ui/") == Some(name))?),
     };
+
     let response = Response::builder()
         .header(CONTENT_SECURITY_POLICY, POLICY)
         .header(X_CONTENT_TYPE_OPTIONS, "nosniff")
         .header(REFERRER_POLICY, "same-origin")
         .header("cross-origin-opener-policy", "same-origin")
         .header("cross-origin-resource-policy", "same-origin")
-        // After an upgrade, a browser must not mix the files of two releases.
+        // Disable caching, so that a browser never mixes the files of two releases after an upgrade.
         .header(CACHE_CONTROL, "no-store");
+
     let (response, body) = match file {
         _ if !is_read => {
             (response.status(StatusCode::METHOD_NOT_ALLOWED).header(ALLOW, "GET, HEAD"), "")
         }
-        // The location is relative, because a proxy may have removed a prefix.
+        // The redirect is relative, because a reverse proxy may have stripped a prefix from the path.
         None => (response.status(StatusCode::FOUND).header(LOCATION, "ui/"), ""),
         Some((name, text)) => (response.header(CONTENT_TYPE, content_type(name)), text),
     };
+
     let response = response.header(CONTENT_LENGTH, body.len());
     Some(response.body(Bytes::from_static(body.as_bytes())).expect("the headers are valid"))
 }

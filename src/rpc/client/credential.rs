@@ -10,19 +10,19 @@ use super::grpc::Metadata;
 use crate::service::{Credential, Jwt, Login};
 use crate::types::NameHash;
 
-/// The most logins that a connection keeps. That of a proxy carries several users.
+/// The maximum number of parsed `Basic` logins cached per connection. A connection from a proxy carries the calls of several users.
 const MAX_LOGINS: usize = 16;
 const GATEWAY_TOKEN: &str = "grpc-metadata-token";
 const BASIC: &[u8] = b"Basic ";
 
 /// Reads the credentials of the calls of one connection.
 pub(super) struct CredentialReader {
-    /// The common name of the client's certificate.
+    /// The hash of the common name in the client's certificate.
     name: Option<Arc<NameHash>>,
     jwt: Option<Arc<Jwt>>,
-    /// The last token, and its text. Most calls repeat it.
+    /// The text of the last token and the credential parsed from it. Most calls repeat the token, and need not parse it again.
     last: Option<(Box<[u8]>, Credential)>,
-    /// By the hash of their header, so that the time of a comparison tells nothing about a password.
+    /// The cached `Basic` logins. They are looked up by the hash of their header, so that the time of a comparison reveals nothing about a password.
     logins: Vec<(Digest, Arc<Login>)>,
 }
 
@@ -31,18 +31,17 @@ impl CredentialReader {
         CredentialReader { name: name.map(Arc::new), jwt, last: None, logins: Vec::new() }
     }
 
-    /// Returns the credential of a gRPC call. A token wins over the common name.
+    /// Returns the credential of a gRPC call. A token takes precedence over the common name of the client's certificate.
     pub(super) fn read(&mut self, metadata: &Metadata<'_>) -> Credential {
         let Some(token) = metadata.token.or(metadata.authorization) else {
-            // A gateway in front of this server would lend its certificate to all its clients.
+            // Ignore the certificate if the call comes through grpc-gateway. Otherwise all clients of the gateway would have the identity of its certificate.
             let name = self.name.clone().filter(|_| metadata.gateway.is_none());
             return name.map_or(Credential::None, Credential::Name);
         };
         self.of_token(token)
     }
 
-    /// Returns the token or the password of a call on `/v3/` or `/kv/`. A certificate never counts: a browser
-    /// sends it for any page.
+    /// Returns the token or the password of a call to `/v3/` or `/kv/`. The client's certificate is never used, because a browser sends it on behalf of any page.
     pub(super) fn read_http(&mut self, headers: &HeaderMap) -> Credential {
         if let Some(token) = headers.get(GATEWAY_TOKEN) {
             return self.of_token(token);
@@ -57,6 +56,7 @@ impl CredentialReader {
         }
     }
 
+    /// Returns the login for the base64 text of a `Basic` header, from the cache if possible. Returns `None` if the text is malformed.
     fn login(&mut self, encoded: &[u8]) -> Option<Arc<Login>> {
         let hash = digest(&SHA256, encoded);
         let known = self.logins.iter().find(|(known, _)| known.as_ref() == hash.as_ref());
@@ -66,7 +66,7 @@ impl CredentialReader {
 
         let login = Arc::new(Login::parse(encoded)?);
         if self.logins.len() == MAX_LOGINS {
-            // Wrong passwords replace each other.
+            // Evict a login whose password was never verified, so that wrong passwords do not push out correct ones.
             let unproven = self.logins.iter().position(|(_, login)| !login.was_proven());
             self.logins.remove(unproven.unwrap_or(0));
         }

@@ -1,4 +1,4 @@
-//! A request and its response, in either version of HTTP.
+//! The traits through which a call reads its request body and sends its response. HTTP/1 and HTTP/2 both implement them.
 
 use std::task::{Context, Poll};
 
@@ -21,7 +21,7 @@ impl From<Error> for Abort {
     }
 }
 
-/// The body of a request. A correct client sends one window of bytes that are not released.
+/// The body of a request, with flow control. A correct client sends at most one window of bytes beyond those that were passed to [`RequestBody::release`].
 pub(super) trait RequestBody {
     /// Returns the next bytes, or `None` at the end.
     fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Abort>>>;
@@ -29,7 +29,7 @@ pub(super) trait RequestBody {
     /// Returns true if it is known that no further bytes follow.
     fn is_end(&self) -> bool;
 
-    /// Lets the client send this many further bytes, and `ahead_bytes` beyond its window.
+    /// Returns `bytes` of flow-control window to the client, and allows it to send `ahead_bytes` in addition to its normal window.
     fn release(&mut self, bytes: usize, ahead_bytes: usize);
 }
 
@@ -37,23 +37,22 @@ pub(super) trait RequestBody {
 pub(super) trait Responder: Sized {
     type Body: RequestBody;
 
-    /// Gives each gRPC message that `poll_send` gets its own frame. HTTP/1 carries no gRPC.
+    /// Makes `poll_send` put each gRPC message in its own DATA frame. The default does nothing, because HTTP/1 carries no gRPC.
     fn frame_each_message(&mut self) {}
 
-    /// Queues the head. With `is_end`, that is the whole response.
+    /// Queues the response headers. If `is_end` is true, the response has no body and is complete.
     fn begin(&mut self, head: Response<()>, is_end: bool) -> Result<(), Abort>;
 
-    /// Returns true if the client's window admits this many bytes now.
+    /// Returns true if the client's flow-control window allows sending `bytes` now.
     fn admits(&mut self, bytes: usize) -> bool;
 
-    /// Removes at least one byte from `chunk`, as the client makes room. The caller passes the rest
-    /// until none is left. HTTP/1 sends it all as one chunk.
+    /// Sends the start of `chunk` as the client's window allows, and advances `chunk` by at least one byte when it returns `Ready`. The caller must call it again until `chunk` is empty. HTTP/1 still sends the whole as one HTTP chunk.
     fn poll_send(&mut self, chunk: &mut Bytes, cx: &mut Context<'_>) -> Poll<Result<(), Abort>>;
 
-    /// Ends the response with a few bytes, which do not wait for room.
+    /// Ends the response with `last` and the trailers. `last` is queued without waiting for window, so it must be small.
     fn end(self, last: Bytes, trailers: Option<HeaderMap>) -> Result<(), Abort>;
 
-    /// Drops what is queued, and shows the client that the response is incomplete.
+    /// Discards the queued bytes, and resets the stream or closes the connection, so that the client sees that the response is incomplete.
     fn abort(self);
 
     /// Returns true if the client has cancelled this request. Its connection may stay open.

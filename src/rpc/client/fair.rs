@@ -1,20 +1,16 @@
-//! Divides an executor's time among the addresses of its clients.
+//! Schedules the connections of one executor so that each client address gets a fair share of its time.
 //!
-//! An executor runs its tasks in the order of their wakes. A call needs two turns of its connection, for the
-//! request and for the response, so it would wait twice for all connections of a busy client. Connections
-//! therefore wait in a [`FairQueue`], and the executor's run queue holds only the next few:
+//! An executor runs its tasks in the order in which they were woken. A call needs two time slices of its connection, one for the request and one for the response, so it would wait twice behind all connections of a busy client. Woken connections therefore wait in a [`FairQueue`], and only the next few are released to the executor's run queue:
 //!
 //! ```text
-//!   socket, timer, service ── wake ──> FairQueue ── release ──> run queue ──> turn
-//!                                          ^                                   |
-//!                                          +──── each turn makes room ─────────+
+//!   socket, timer, service ── wake ──> FairQueue ── release ──> run queue ──> time slice
+//!                                          ^                                      |
+//!                                          +──── each slice releases the next ────+
 //! ```
 //!
-//! The short run queue also serves the executor's other tasks, such as the acceptor and the messages between
-//! executors. A turn is one poll of a connection's task, so handshakes take turns, too.
+//! The short run queue also benefits the executor's other tasks, such as the acceptor and the messages between executors. A time slice is one poll of a connection's task, so handshakes are scheduled in the same way.
 //!
-//! The turns end at the log: a call still waits for the writes in the leader's window (`replica/flow/window.rs`). A
-//! smaller window would shorten that wait, but costs bulk writers throughput, most of all on slow disks.
+//! This fairness does not extend to the Raft log: a write still waits behind the writes in the leader's window (`replica/flow/window.rs`). A smaller window would shorten that wait, but would cost bulk writers throughput, most of all on slow disks.
 
 mod queue;
 
@@ -30,26 +26,26 @@ use crate::runtime;
 use queue::FairQueue;
 pub(super) use queue::QUANTUM;
 
-/// Gives the connections of one executor their turns. It has a lock because any thread may use a waker.
+/// Decides when each connection of one executor runs. The queue has a lock because any thread may use a waker.
 #[derive(Default)]
 pub(super) struct Gate(Mutex<FairQueue<Waker>>);
 
-/// Asks for a turn of a connection. After the connection's end it may ask for another's, which does no harm.
+/// A waker that puts its connection in the fair queue. After the connection has ended, its key may be reused, and a late wake then causes a harmless extra poll of another connection.
 struct GateWaker {
     gate: Arc<Gate>,
     key: usize,
 }
 
-/// Keeps a connection in the queue until it is dropped.
+/// Keeps a connection registered in the fair queue, and removes it when dropped.
 struct Entry<'a> {
     gate: &'a Gate,
     key: usize,
 }
 
 impl Gate {
-    /// Polls `connection` in the turns of `origin`, until it ends.
+    /// Runs `connection` to completion, polling it only when the fair queue schedules it. `origin` is the client address whose share it uses.
     ///
-    /// `task` wakes the calling task. Only the gate and an eviction use it, and the turn then begins at once.
+    /// `task` must wake the calling task. Only the scheduler and an eviction use it, and such a wake polls the connection without waiting in the fair queue.
     pub(super) async fn run<T>(
         self: &Arc<Gate>,
         origin: IpAddr,
@@ -61,6 +57,7 @@ impl Gate {
 
         let mut is_new = true;
         poll_fn(|_| {
+            // The first poll also waits in the fair queue.
             if mem::take(&mut is_new) {
                 waker.wake_by_ref();
                 return Poll::Pending;
@@ -76,7 +73,7 @@ impl Gate {
 }
 
 impl Entry<'_> {
-    /// Runs a turn and measures it, unless other connections go first.
+    /// Polls the connection once and records how long that took. Returns `Pending` without polling if the queue lets other connections go first.
     fn take_turn<T>(&self, turn: impl FnOnce() -> Poll<T>) -> Poll<T> {
         let mut queue = self.gate.queue();
         if !queue.begin_turn(self.key, Waker::wake_by_ref) {
@@ -85,8 +82,7 @@ impl Entry<'_> {
         let is_contended = queue.is_contended();
         drop(queue);
 
-        // The waiting connections will fill the time slice, and the disk should not idle meanwhile. A lone
-        // client is better off with the larger batches of later writes.
+        // If other connections are waiting, they will keep the executor busy, so submit the pending disk writes now instead of leaving the disk idle. With a single client, submitting later is better, because the batches get larger.
         if is_contended {
             runtime::submit_writes();
         }

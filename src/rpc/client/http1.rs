@@ -1,7 +1,6 @@
-//! Carries calls over HTTP/1, with hyper.
+//! The HTTP/1 transport of a client connection, built on hyper.
 //!
-//! HTTP/1 has no flow control of its own, so this module counts one window in each direction. A
-//! client cancels a call by closing its connection.
+//! HTTP/1 has no flow control of its own, so this module emulates one window in each direction. A client cancels a call by closing its connection.
 
 mod targets;
 
@@ -30,9 +29,9 @@ use crate::rpc::stream::Stream;
 use crate::service::{Error, Limits};
 use targets::TargetFilter;
 
-/// The bytes of a request that are not released, and those of a response that are not written.
+/// The emulated flow-control window. It limits the request bytes that are read but not released, and the response bytes that are queued but not written.
 const WINDOW_BYTES: usize = 16 << 10;
-/// The most bytes of one write to the socket.
+/// The maximum size of one vectored write to the socket.
 const WRITE_BYTES: usize = 64 << 10;
 
 pub(super) struct Http1 {
@@ -42,26 +41,26 @@ pub(super) struct Http1 {
     is_established: bool,
 }
 
-/// A request, and the queue of its response.
+/// A request that hyper has parsed, and the queue from which hyper will read its response.
 type Arrival = (Request<Incoming>, Rc<ResponseQueue>);
 
-/// What hyper has done with the socket.
+/// The state that the transport shares with its adapters for hyper: the new request, and the results of hyper's I/O.
 #[derive(Default)]
 struct SocketState {
-    /// The request that it has just read.
+    /// The request that hyper has just parsed, until the transport opens a call for it.
     request: Cell<Option<Box<Arrival>>>,
-    /// Its last read waits, so it will notice the end of the stream.
+    /// True if hyper's last read returned `Pending`. hyper is then woken if the client closes the connection.
     is_reading: Cell<bool>,
-    /// Its last write waits.
+    /// True if hyper's last write returned `Pending`, because the client is not reading.
     is_blocked: Cell<bool>,
-    /// It has written since the last tick.
+    /// True if hyper has written to the socket since the last tick.
     has_written: Cell<bool>,
-    /// A response was cut off, which only the end of the connection can tell.
+    /// True if a response was aborted. HTTP/1 can signal that only by closing the connection.
     is_aborted: Cell<bool>,
 }
 
 impl Http1 {
-    /// Creates the transport of a client that has sent `received` so far.
+    /// Creates the transport. `received` holds the bytes that were already read from `stream`.
     pub(super) fn new(stream: &Rc<RefCell<Stream>>, received: Vec<u8>) -> Http1 {
         let stream = Rc::clone(stream);
         let state = Rc::new(SocketState::default());
@@ -73,7 +72,7 @@ impl Http1 {
         };
         let hyper = http1::Builder::new()
             .max_buf_size(Limits::MAX_HEAD_BYTES)
-            // Otherwise hyper would copy the chunks, and they would count as written.
+            // Without vectored writes, hyper would copy the chunks into its own buffer, and they would count as written before they reach the socket.
             .writev(true)
             .title_case_headers(true)
             .serve_connection(TokioIo::new(io), Requests(Rc::clone(&state)));
@@ -86,7 +85,7 @@ impl Transport for Http1 {
 
     fn begin_turn(&mut self) {}
 
-    /// There is one response at a time, and it has its window.
+    /// Returns no limit: HTTP/1 has one response at a time, and the emulated window already limits that response.
     fn room_bytes(&self) -> usize {
         usize::MAX
     }
@@ -99,9 +98,10 @@ impl Transport for Http1 {
         if self.state.is_aborted.get() {
             return Poll::Ready(Err(ConnectionEnd::Protocol("a response was cut off".to_owned())));
         }
+
         let polled = Pin::new(&mut self.hyper).poll(cx);
         if polled.is_ready() {
-            // The last response may have been written just now.
+            // The connection is closing, but hyper may have just written the last response. Let its call end as a success.
             calls.poll_sending();
         } else if let Some((request, queue)) = self.state.request.take().map(|it| *it) {
             self.is_established = true;
@@ -116,6 +116,7 @@ impl Transport for Http1 {
                 cx,
             );
         }
+
         polled.map_err(|error| ConnectionEnd::Protocol(format!("HTTP/1: {error}")))
     }
 
@@ -143,10 +144,12 @@ impl Transport for Http1 {
         if !usage.is_busy && usage.last.elapsed() >= max_idle {
             return Err(ConnectionEnd::Idle);
         }
-        // hyper misses the end of the stream while it holds bytes that it cannot use yet.
+
+        // hyper does not read while it holds bytes that it cannot use yet, so it would miss that the client has closed the connection.
         if !self.state.is_reading.get() && self.stream.borrow().socket().is_closed_by_peer() {
             return Err(ConnectionEnd::Socket(io::ErrorKind::UnexpectedEof.into()));
         }
+
         Ok(self.state.has_written.take() || !self.state.is_blocked.get())
     }
 
@@ -157,10 +160,11 @@ impl Transport for Http1 {
     fn evict(&mut self, _: &mut Context<'_>) {}
 }
 
+/// An HTTP/1 request body that stops reading while a full window of its bytes is not released.
 pub(super) struct WindowedBody {
     incoming: Incoming,
     withheld_bytes: usize,
-    /// Woken when the window opens.
+    /// The waker of the body's reader, woken when bytes are released and reading can continue.
     reader: Option<Waker>,
 }
 
@@ -184,7 +188,11 @@ impl RequestBody for WindowedBody {
 
     fn release(&mut self, bytes: usize, _: usize) {
         self.withheld_bytes -= bytes;
-        self.reader.take_if(|_| bytes > 0).into_iter().for_each(Waker::wake);
+        if bytes > 0
+            && let Some(waker) = self.reader.take()
+        {
+            waker.wake();
+        }
     }
 }
 
@@ -194,18 +202,18 @@ struct ResponseQueue {
     head: Cell<Option<Response<()>>>,
     chunks: RefCell<VecDeque<Bytes>>,
     is_complete: Cell<bool>,
-    /// The size of `chunks`, and of those that hyper holds.
+    /// The total size of `chunks` and of the chunks that hyper has taken but not written yet.
     unwritten_bytes: Cell<usize>,
-    /// Woken when hyper writes.
+    /// The waker of the call that waits for window, woken when hyper writes bytes to the socket.
     sender: Cell<Option<Waker>>,
 }
 
-/// Fills a queue.
+/// Sends an HTTP/1 response by adding it to a [`ResponseQueue`], from which hyper reads.
 pub(super) struct QueueResponder {
     queue: Rc<ResponseQueue>,
     state: Rc<SocketState>,
     connection: Waker,
-    /// The chunk of the last `poll_send` is queued, and its caller has a rest.
+    /// True if the last `poll_send` queued its whole chunk, but reported only a part as sent. The caller will pass the remainder again, and it must not be queued twice.
     is_in_chunk: bool,
 }
 
@@ -232,6 +240,7 @@ impl Responder for QueueResponder {
     }
 
     fn poll_send(&mut self, chunk: &mut Bytes, cx: &mut Context<'_>) -> Poll<Result<(), Abort>> {
+        // Queue the whole chunk at once, so that it becomes one HTTP chunk. Report as sent only the part that is within the window.
         if !self.is_in_chunk {
             self.push(chunk.clone());
         }
@@ -261,13 +270,13 @@ impl Responder for QueueResponder {
     }
 }
 
-/// Takes the requests from hyper.
+/// The hyper service that receives each request, and stores it for the transport to open a call.
 struct Requests(Rc<SocketState>);
 
-/// A queue as hyper sees it: first the future of the head, then the body. The responder wakes hyper.
+/// Adapts a [`ResponseQueue`] to hyper, first as the future of the response headers and then as the body. It stores no waker, because the responder wakes the connection whenever it queues something.
 struct QueuedResponse(Rc<ResponseQueue>);
 
-/// A chunk that tells its queue how much of it is written.
+/// A chunk of a response body that updates its queue's count of unwritten bytes as hyper writes it.
 struct QueuedChunk(Bytes, Rc<ResponseQueue>);
 
 impl Service<Request<Incoming>> for Requests {
@@ -320,15 +329,17 @@ impl Buf for QueuedChunk {
     fn advance(&mut self, written_bytes: usize) {
         self.0.advance(written_bytes);
         self.1.unwritten_bytes.update(|bytes| bytes - written_bytes);
-        self.1.sender.take().into_iter().for_each(Waker::wake);
+        if let Some(waker) = self.1.sender.take() {
+            waker.wake();
+        }
     }
 }
 
-/// The socket below hyper.
+/// Adapts the socket to the I/O traits that hyper needs, and rewrites request targets as they are read.
 struct HyperIo {
     stream: Rc<RefCell<Stream>>,
     state: Rc<SocketState>,
-    /// The bytes that were read to find the version of HTTP.
+    /// The bytes that were already read to detect the HTTP version. hyper reads these first.
     received: Vec<u8>,
     targets: TargetFilter,
 }
@@ -367,7 +378,7 @@ impl AsyncWrite for HyperIo {
         written
     }
 
-    /// Joins the slices, so that a head and small chunks take one packet.
+    /// Copies the slices into one buffer, so that the headers and small chunks are sent in one packet.
     fn poll_write_vectored(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,

@@ -1,4 +1,4 @@
-//! Admits the connections of one executor, chooses their version of HTTP, and drains them at shutdown.
+//! Serves the client connections of one executor: admits each new connection, detects its HTTP version, and drains all connections at shutdown.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -28,16 +28,15 @@ use crate::runtime;
 use crate::runtime::wait::{Signal, current_waker, within};
 use crate::service::{Budget, Limits};
 
-/// The most connections that are admitted before other tasks run. With one at a time, the last of a thousand new
-/// connections would wait for a thousand rounds of the run queue.
+/// The maximum number of connections admitted before the task yields. With one at a time, the last of a thousand new connections would wait for a thousand rounds of the run queue.
 const ADMITTED_AT_ONCE: usize = 32;
-/// The size of the first read. Most clients never send more at once, and many connections are silent.
+/// The size of the buffer for a connection's first read. It is small because most clients never send more at once, and many connections are silent.
 const FIRST_READ_BYTES: usize = 4 << 10;
-/// The longest time for which a client may read why its handshake failed.
+/// The maximum time for which a connection stays open after a failed handshake, so that the client can read the reason.
 const HANDSHAKE_LINGER: Duration = Duration::from_secs(1);
-/// The time for which a client may go on sending a refused request, before it reads the response.
+/// The maximum time for which an ended HTTP/1 connection discards input. A client may finish sending a rejected request before it reads the response.
 const REQUEST_LINGER: Duration = Duration::from_secs(5);
-/// The silence after which TCP probes a client, and the time between probes. They find a dead machine without pings.
+/// The TCP keepalive settings, as (idle time before the first probe, interval between probes). They detect a dead client machine without HTTP/2 pings.
 const PROBES: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(5));
 
 /// The connections of one executor.
@@ -45,14 +44,13 @@ struct Connections<B> {
     port: Rc<Port<B>>,
     slots: RefCell<Slots>,
     gate: Arc<Gate>,
-    /// The number of tasks, with those of evicted connections.
+    /// The number of running connection tasks, including those of evicted connections.
     tasks: Cell<usize>,
     task_ended: Signal,
     faults: RefCell<FailureLog>,
 }
 
-/// Serves `backend` on new connections until their acceptor ends. Then drains open calls for at most
-/// `limits.drain_ms`, and returns when the last connection is closed.
+/// Serves `backend` on each incoming connection until the acceptor stops. Then drains the open calls for at most `limits.drain_ms`, and returns when the last connection is closed.
 pub async fn serve<B: Backend>(
     Incoming(mut incoming): Incoming,
     backend: Rc<B>,
@@ -90,7 +88,7 @@ pub async fn serve<B: Backend>(
     let mut batch = Vec::new();
     while incoming.recv_many(&mut batch, ADMITTED_AT_ONCE).await > 0 {
         batch.drain(..).for_each(|accepted| connections.admit(accepted));
-        // A flood of connections never lets this task wait. Evicted ones must also close their sockets first.
+        // Yield after each batch, because `recv_many` is always ready during a flood of connections. It also lets evicted connections close their sockets before more are admitted.
         yield_now().await;
     }
 
@@ -110,6 +108,7 @@ impl<B: Backend> Connections<B> {
             }
         };
         let Ok(addr) = socket.prepare() else { return };
+
         let limits = &self.port.limits;
         let Some(slot) = self.slots.borrow_mut().admit(origin_of(addr), limits, Instant::now())
         else {
@@ -118,6 +117,7 @@ impl<B: Backend> Connections<B> {
             return self
                 .warn(|| format!("{client} was refused: {open} connections are open already"));
         };
+
         self.tasks.update(|tasks| tasks + 1);
         self.port.observer.connections_changed(1);
         let this = Rc::clone(self);
@@ -130,6 +130,7 @@ impl<B: Backend> Connections<B> {
                 let serving = pin!(serve_connection(stream, addr, services, &slot, &this.port));
                 this.gate.run(slot.origin, task, serving).await
             };
+
             match end {
                 Ok(()) => {}
                 Err(end) if end.is_notable() => {
@@ -137,6 +138,7 @@ impl<B: Backend> Connections<B> {
                 }
                 Err(end) => tracing::debug!("the connection of {} ended: {end}", name(addr)),
             }
+
             drop(counted);
             this.slots.borrow_mut().remove(&slot);
             this.port.observer.connections_changed(-1);
@@ -146,7 +148,7 @@ impl<B: Backend> Connections<B> {
         .detach();
     }
 
-    /// Logs a fault that any client can cause, but not so often that it fills the disk.
+    /// Logs a warning about a failure that any client can cause. It is rate-limited, so that a client cannot fill the disk with log lines.
     fn warn(&self, message: impl FnOnce() -> String) {
         let mut faults = self.faults.borrow_mut();
         if faults.is_news("", Instant::now()) {
@@ -167,8 +169,10 @@ async fn serve_connection<B: Backend>(
     slot: &Rc<Slot>,
     port: &Rc<Port<B>>,
 ) -> Result<(), ConnectionEnd> {
-    // The gate polls all of this function with one waker.
+    // The scheduler always polls this future with the same waker, so it is enough to fetch it once.
     let task = current_waker().await;
+
+    // While the server starts, leave the connection unread if its client is waiting for the HTTP/2 preface.
     if services.grpc && port.config.lobby.is_holding() {
         let held = async {
             port.config.lobby.hold(stream.socket(), services.scheme).await;
@@ -177,17 +181,20 @@ async fn serve_connection<B: Backend>(
         Box::pin(or(async { Err(interruption(slot, port).await) }, held)).await?;
         slot.usage.update(|usage| Usage { last: Instant::now(), ..usage });
     }
+
     let (received, is_http1) = match handshake(read_first(&mut stream), slot, port).await {
         Err(end @ ConnectionEnd::Handshake(_)) => {
-            // The client can read the TLS alert, which says what is wrong.
+            // Keep the socket open briefly, so that the client can read the TLS alert that explains the failure.
             linger(poll_fn(|cx| stream.poll_linger(cx)), HANDSHAKE_LINGER, slot, port).await;
             return Err(end);
         }
         first => first?,
     };
+
     let remote = Remote::new(addr, services, &stream, port.config.tls.as_deref());
-    // A Unix socket needs no probes, and refuses them.
+    // Ignore errors: a Unix socket rejects TCP keepalive, and does not need it.
     let _ = stream.socket().set_keepalive(PROBES.0, PROBES.1);
+
     if is_http1 {
         let stream = Rc::new(RefCell::new(stream));
         let mut connection =
@@ -196,6 +203,7 @@ async fn serve_connection<B: Backend>(
         linger(poll_fn(|cx| stream.borrow_mut().poll_linger(cx)), REQUEST_LINGER, slot, port).await;
         return result;
     }
+
     let socket =
         Rc::new(RefCell::new(CorkedSocket::new(stream, received, port.limits.max_streams)));
     let shaking = handshake(Http2::handshake(&socket, &port.limits), slot, port).await;
@@ -210,7 +218,7 @@ async fn serve_connection<B: Backend>(
     }
 }
 
-/// Returns the client's first bytes, and whether they begin a request of HTTP/1.
+/// Reads the client's first bytes, which also completes the TLS handshake, if any. Returns the bytes, and true if they begin an HTTP/1 request.
 async fn read_first(stream: &mut Stream) -> Result<(Vec<u8>, bool), ConnectionEnd> {
     const HTTP2: &[u8] = b"PRI ";
     let mut received = vec![0; FIRST_READ_BYTES];
@@ -220,20 +228,20 @@ async fn read_first(stream: &mut Stream) -> Result<(Vec<u8>, bool), ConnectionEn
         match read.map_err(|error| (error.kind(), error)) {
             Ok(0) => return Err(ConnectionEnd::Socket(io::Error::from(ErrorKind::UnexpectedEof))),
             Ok(read) => len += read,
-            // A TCP probe or a cancelled dial is no fault.
+            // A TCP health check or a cancelled connection attempt ends like this. It is not a failed handshake, so it causes no warning.
             Err((ErrorKind::BrokenPipe | ErrorKind::ConnectionReset, error)) => {
                 return Err(ConnectionEnd::Socket(error));
             }
             Err((_, error)) => return Err(ConnectionEnd::Handshake(error.to_string())),
         }
     }
+
     received.truncate(len);
     let is_http1 = received[0].is_ascii_uppercase() && !received.starts_with(HTTP2);
     Ok((received, is_http1))
 }
 
-/// Runs a step of a handshake, unless there is a reason to give up on the client. The step is boxed,
-/// so that the task does not keep its space.
+/// Runs one step of a handshake, and fails if the handshake times out, the connection is evicted or the server drains. The future is boxed, so that the connection's task does not keep its memory afterwards.
 fn handshake<B, T>(
     step: impl Future<Output = Result<T, ConnectionEnd>>,
     slot: &Slot,
@@ -252,7 +260,7 @@ async fn linger<B>(closed: impl Future<Output = ()>, limit: Duration, slot: &Slo
     within(limit, or(closed, async { drop(interruption(slot, port).await) })).await;
 }
 
-/// Waits until the server drains, or another connection needs the slot.
+/// Waits until the server starts to drain or the connection is evicted, and returns which of the two happened.
 async fn interruption<B>(slot: &Slot, port: &Port<B>) -> ConnectionEnd {
     let evicted = poll_fn(|_| match slot.is_evicted.get() {
         true => Poll::Ready(ConnectionEnd::Evicted),

@@ -1,10 +1,8 @@
-//! Holds the connections of gRPC clients from the start of a server until it first knows a leader.
+//! The startup gate: leaves the connections of gRPC clients unread from the start of the server until a leader is first known.
 //!
-//! Most gRPC libraries send no call before the server's greeting, and meanwhile use other servers or wait. A starting
-//! etcd sends none, and programs rely on that: they give up after a few refusals, or break when a new connection ends
-//! at once. A client that sends a request anyway gets its answer, as `mokv status` and the probes must.
+//! Most gRPC libraries send no call before they receive the server's HTTP/2 preface, and meanwhile wait or use other servers. A starting etcd sends no preface, and programs rely on that: they give up after a few rejected calls, or break when a new connection closes at once. A client that sends a request without waiting gets its response, which `mokv status` and health probes need.
 //!
-//! A held connection is only peeked at, so it outlasts the restart with which a restored server enters its cluster.
+//! The gate only peeks at a held connection and consumes no bytes. The connection therefore survives when a restored server re-executes itself to join its cluster.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,22 +18,19 @@ use crate::runtime::inherited::Kept;
 use crate::runtime::{Socket, Timer};
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-/// The type of the frame with which a request of HTTP/2 begins.
+/// The type of the frame that begins an HTTP/2 request.
 const HEADERS: u8 = 1;
-/// The most bytes that are looked at. A client that sends more is served.
+/// The maximum number of bytes that the gate peeks at. A client that sends more is served at once.
 const PEEK_BYTES: usize = 4 << 10;
-/// The first and the longest pause between two looks. The kernel reports unread bytes, and not always new ones.
+/// The initial and the maximum delay between two peeks at a held connection. Polling is needed because peeked bytes stay unread, so the kernel's readiness does not always signal new bytes.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(1), Duration::from_secs(1));
 
-/// The extensions in every hello of rustls: `status_request`, `supported_groups`, `signature_algorithms`, ALPN,
-/// `extended_master_secret` and `supported_versions`.
+/// The extensions in every TLS ClientHello from rustls: `status_request`, `supported_groups`, `signature_algorithms`, ALPN, `extended_master_secret` and `supported_versions`.
 const RUSTLS_ALWAYS: [u16; 6] = [5, 10, 13, 16, 23, 43];
-/// The extensions that depend on the server's name, a resumed session, the verifier or the provider: `server_name`,
-/// `ec_point_formats`, `server_certificate_type`, `compress_certificate`, `session_ticket`, `pre_shared_key`,
-/// `psk_key_exchange_modes`, `certificate_authorities` and `key_share`.
+/// The extensions that rustls sends depending on the server's name, a resumed session, the verifier or the crypto provider: `server_name`, `ec_point_formats`, `server_certificate_type`, `compress_certificate`, `session_ticket`, `pre_shared_key`, `psk_key_exchange_modes`, `certificate_authorities` and `key_share`.
 const RUSTLS_OPTIONAL: [u16; 9] = [0, 11, 20, 27, 35, 41, 45, 47, 51];
 
-/// Tells whether the server is still starting. Clones share it, also between threads. The default holds nobody.
+/// Holds the connections of gRPC clients while the server is starting. Clones share the state, also between threads. The default gate is open, and holds no connection.
 #[derive(Clone, Debug, Default)]
 pub struct Lobby {
     is_holding: Arc<AtomicBool>,
@@ -43,13 +38,13 @@ pub struct Lobby {
 }
 
 impl Lobby {
-    /// Returns a lobby that holds clients until [`Lobby::release`].
+    /// Returns a closed gate, which holds clients until [`Lobby::release`] is called.
     #[must_use]
     pub fn holding() -> Lobby {
         Lobby { is_holding: Arc::new(true.into()), released: CancellationToken::new() }
     }
 
-    /// Serves all clients from now on.
+    /// Opens the gate, so that all held and future connections are served.
     pub fn release(&self) {
         self.is_holding.store(false, Ordering::Relaxed);
         self.released.cancel();
@@ -61,8 +56,9 @@ impl Lobby {
         self.is_holding.load(Ordering::Relaxed)
     }
 
-    /// Waits until the connection is to be served.
+    /// Waits until the gate opens, or until the client needs a response or disconnects.
     pub(super) async fn hold(&self, socket: &Socket, scheme: Scheme) {
+        // Keep the socket open if the process re-executes itself meanwhile.
         let _kept = Kept::new(socket);
         let needs_answer = async {
             let mut first = vec![0; PEEK_BYTES];
@@ -79,7 +75,7 @@ impl Lobby {
     }
 }
 
-/// Returns whether a client that has sent these bytes may be waiting for the greeting of HTTP/2.
+/// Returns true if a client that has sent these bytes may be waiting for the server's HTTP/2 preface before it sends a request.
 #[must_use]
 pub fn awaits_greeting(first: &[u8], scheme: Scheme) -> bool {
     match first {
@@ -89,6 +85,7 @@ pub fn awaits_greeting(first: &[u8], scheme: Scheme) -> bool {
     }
 }
 
+/// Returns true if the HTTP/2 frames include a HEADERS frame, which begins a request.
 fn has_request(mut frames: &[u8]) -> bool {
     while let Some(([high, middle, low, kind, ..], rest)) = frames.split_first_chunk::<9>() {
         if *kind == HEADERS {
@@ -100,9 +97,9 @@ fn has_request(mut frames: &[u8]) -> bool {
     false
 }
 
-/// Returns whether these bytes are the hello of such a client, or the beginning of some hello.
+/// Returns true if the bytes are the TLS ClientHello of a gRPC library that waits for the server's preface, or a ClientHello that is still incomplete.
 ///
-/// Browsers and probes also offer HTTP/1.1. Clients on tonic, such as mökv's own, do not, but they wait for no greeting.
+/// Such a library offers only `h2` in ALPN, whereas browsers and health probes also offer HTTP/1.1. Clients built on tonic, such as mökv's own, also offer only `h2`, but do not wait for the preface, so they are excluded.
 fn is_hello_of_grpc(first: &[u8]) -> bool {
     let mut acceptor = Acceptor::default();
     let accepted = match acceptor.read_tls(&mut &*first).ok().and_then(|_| acceptor.accept().ok()) {
@@ -115,11 +112,9 @@ fn is_hello_of_grpc(first: &[u8]) -> bool {
     offers(b"h2") && !offers(b"http/1.1") && !is_hello_of_tonic(first, hello.cipher_suites())
 }
 
-/// Returns whether rustls has written this hello with the settings of tonic.
+/// Returns true if the TLS ClientHello was written by rustls with tonic's settings.
 ///
-/// tonic lets a client add no mark to its hello, and the list of cipher suites cannot identify a library, since users
-/// configure it. So this compares what the code of rustls fixes: the set of extensions, and the signalling suite with which
-/// it offers TLS 1.2. OpenSSL, BoringSSL, Go and Java each send extensions that rustls does not implement.
+/// tonic does not let a client add a marker to its ClientHello, and the list of cipher suites cannot identify a library, since users configure it. So this checks what is hard-coded in rustls: the set of extensions, and the signalling cipher suite that it adds when it offers TLS 1.2. OpenSSL, BoringSSL, Go and Java each send extensions that rustls does not implement.
 fn is_hello_of_tonic(record: &[u8], suites: &[CipherSuite]) -> bool {
     let Some(sent) = extensions(record) else { return false };
 
@@ -128,9 +123,9 @@ fn is_hello_of_tonic(record: &[u8], suites: &[CipherSuite]) -> bool {
         && sent.iter().all(|kind| RUSTLS_ALWAYS.contains(kind) || RUSTLS_OPTIONAL.contains(kind))
 }
 
-/// Returns the types of the extensions of a hello that is in one record (RFC 8446, section 4.1.2).
+/// Returns the extension types of a ClientHello (RFC 8446, section 4.1.2), or `None` if it is not complete within one TLS record.
 fn extensions(record: &[u8]) -> Option<Vec<u16>> {
-    // The headers of the record and of the message, the version, and the random bytes.
+    // Skip the record header (5 bytes), the handshake header (4), the version (2) and the random bytes (32).
     let rest = record.get(5 + 4 + 2 + 32..)?;
     let (_session_id, rest) = split_vector::<1>(rest)?;
     let (_suites, rest) = split_vector::<2>(rest)?;
@@ -145,7 +140,7 @@ fn extensions(record: &[u8]) -> Option<Vec<u16>> {
     Some(kinds)
 }
 
-/// Splits off a field that begins with its length in `N` bytes.
+/// Splits `bytes` into a field that is prefixed with its big-endian length in `N` bytes, and the bytes after that field.
 fn split_vector<const N: usize>(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let (prefix, rest) = bytes.split_first_chunk::<N>()?;
     let len = prefix.iter().fold(0, |len, byte| (len << 8) | usize::from(*byte));
@@ -164,7 +159,7 @@ mod tests {
 
     const SETTINGS: &[u8] = b"\0\0\x06\x04\0\0\0\0\0\0\x04\0\x01\0\0";
     const REQUEST: &[u8] = b"\0\0\x01\x01\x04\0\0\0\x01\x82";
-    /// A hello of Debian's grpcio 1.51 on OpenSSL 3.0. rustls has all of its suites, and the same signal.
+    /// A ClientHello from Debian's grpcio 1.51 on OpenSSL 3.0. rustls supports all its cipher suites, and sends the same signalling suite.
     const OPENSSL_HELLO: &str = "\
         FgMBARsBAAEXAwMn2hV4ue0DRcRyRXrod0TRGY8XL6deXLHHXs1VuNfRdCDDYRlSj1Gvl2zt2bR94NmN\
         wzlOLVHawQsVV63C+wM5bwAQEwITAxMBwCvALMAvwDAA/wEAAL4AAAAOAAwAAAkxMjcuMC4wLjEACwAE\
@@ -172,7 +167,7 @@ mod tests {
         CAkICggLCAQIBQgGBAEFAQYBACsABQQDBAMDAC0AAgEBADMARwBFABcAQQQy04fGX9n0Jy+HrVqCS546\
         ZQp+PiA/Ie7Q7U7kBwu2iu3baJCJ7FVrChKEj7k7392Zn9JLTOdjKzlxQikWXzDy";
 
-    /// Returns a hello of rustls. That of TLS 1.3 alone has no signal, like Go's.
+    /// Returns a ClientHello from rustls. With only TLS 1.3 in `versions`, it has no signalling cipher suite, like a ClientHello from Go.
     fn hello(
         protocols: &[&str],
         versions: &[&'static rustls::SupportedProtocolVersion],

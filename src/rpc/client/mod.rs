@@ -1,25 +1,22 @@
-//! The port for clients: gRPC, etcd's JSON gateway, `/kv/KEY`, the health pages and the console. It
-//! knows no method: the `service` module has their table.
+//! The server's side of client connections: gRPC, etcd's JSON gateway, `/kv/KEY`, the health pages and the web console. It implements no API method; the `service` module has the table of methods and their handlers.
 //!
 //! ```text
-//!   accept         gives each connection to an executor
+//!   accept         hands each connection to an executor
 //!      |
-//!   listen         admits, evicts and drains connections        slots, lobby
-//!      |           their first bytes choose the version of HTTP
-//!   connection     one task each, which runs in turns           fair, turn
+//!   listen         admits, evicts and drains connections        slots, startup_gate
+//!      |           their first bytes select the HTTP version
+//!   connection     one task each, which runs in time slices     scheduler, coalescing_waker
 //!    /     \
 //!  http1  http2    carry requests and responses                 exchange
 //!    \     /
-//!    calls         admission, deadlines, stalls, metrics        route, body, streaming, outflow, pipeline
+//!    calls         admission, deadlines, stalls, metrics        route, body, streaming, response_writer, pipeline
 //!    /  |  \
-//!  grpc json raw   turn bytes into requests, responses into bytes      codec
+//!  grpc json raw   decode requests and encode responses         codec
 //! ```
 //!
-//! Each rule of security or overload is in `route`, `calls` or its parts, so it holds for all codecs and
-//! both versions. [`Limits`](crate::service::Limits) has the figures, and `docs/gateway.md` describes the
-//! HTTP routes.
+//! Every rule about security or overload is in `route`, `calls` or the modules that `calls` uses, so it holds for all codecs and both HTTP versions. [`Limits`](crate::service::Limits) has the figures, and `docs/gateway.md` describes the HTTP routes. Each connection checks for slow and dead clients periodically, by default every 5 s; that check is called a tick.
 //!
-//! Missing on purpose: compressed responses, WebSocket, CORS, and a task for each call.
+//! Deliberately not implemented: compressed responses, WebSocket, CORS, and a separate task per call.
 
 mod accept;
 mod backend;
@@ -52,7 +49,7 @@ mod streaming;
 mod timeout;
 mod turn;
 
-/// The names of the versions of HTTP in the TLS handshake. grpc-go requires the first.
+/// The ALPN protocol names that the server offers in the TLS handshake. grpc-go requires `h2`.
 pub const ALPN: &[&[u8]] = &[b"h2", b"http/1.1", b"http/1.0"];
 
 pub use accept::{ClientAcceptor, Incoming};

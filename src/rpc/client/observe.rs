@@ -1,8 +1,8 @@
 //! The interface through which the server reports calls and connections to the metrics.
 //!
 //! ```text
-//!  a call's head is read ── accepted ──> call_began ──> ... ──> call_ended, exactly once
-//!                      └─── refused ───> call_refused
+//!  request headers are read ── accepted ──> call_began ──> ... ──> call_ended, exactly once
+//!                         └─── rejected ──> call_rejected
 //! ```
 
 use std::time::Duration;
@@ -11,39 +11,36 @@ use strum::VariantArray;
 
 use crate::service::{Code, Error, Method, Response, Source};
 
-/// Counts connections and calls. Each executor has one. It is called for every call, so it must be
-/// cheap.
+/// Receives the events of connections and calls, to update the metrics. Each executor has one observer. Its methods run for every call, so they must be cheap.
 pub trait Observer: 'static {
-    /// Notes a change of the number of open connections.
+    /// Records that the number of open connections has changed by `change`.
     fn connections_changed(&self, change: i64);
 
-    /// Notes that a call was accepted.
+    /// Records that a call was accepted.
     fn call_began(&self, method: Method);
 
-    /// Notes that the call came in a pipeline.
+    /// Records that the call that has just begun arrived inside a pipeline stream.
     fn call_pipelined(&self) {}
 
-    /// Notes messages of the client in a two-way stream.
+    /// Records that messages from the client arrived on a bidirectional stream.
     fn stream_received(&self, _method: Method, _messages: usize) {}
 
-    /// Notes a response that is not sent in one step with the end of its call.
+    /// Records a response that is queued for sending, such as a message of a stream. It is not called for a unary gRPC response that is sent at once.
     fn stream_responded(&self, _method: Method, _response: &Response) {}
 
-    /// Notes the result of a request of `/health`.
+    /// Records the result of a request for `/health`.
     fn health_checked(&self, _is_healthy: bool) {}
 
-    /// Notes the bytes of requests and of responses.
+    /// Records the number of request bytes received and response bytes sent.
     fn moved(&self, _received_bytes: usize, _sent_bytes: usize) {}
 
-    /// Notes the error with which a call is about to end.
+    /// Records the error with which a call is about to end.
     fn call_failed(&self, _method: Method, _source: &Source, _error: &Error) {}
 
-    /// Notes that a call ended, `took` after its head was read: its response was handed to HTTP,
-    /// or its client had cancelled it or disconnected.
+    /// Records that a call has ended: its response was passed to the HTTP layer, or its client cancelled it or disconnected. `took` is the time since its request headers were read.
     fn call_ended(&self, method: Method, end: CallEnd, took: Duration);
 
-    /// Notes that a call was refused because of its head: its method, its encoding or a header is
-    /// not supported, or a web page sent it.
+    /// Records that a request was rejected because of its headers: its method, its encoding or a header is not supported, or a foreign web page sent it.
     fn call_refused(&self);
 
     /// Returns the metrics of the server in Prometheus' text format.

@@ -1,4 +1,4 @@
-//! The state that the connections of an executor share, and what each knows of its client.
+//! The configuration and state that the client connections of an executor share, and the description of each connection's client.
 
 use std::cell::Cell;
 use std::net::{IpAddr, SocketAddr};
@@ -22,19 +22,19 @@ use crate::types::NameHash;
 pub struct PortConfig {
     /// `None` if all listeners are plaintext.
     pub tls: Option<Arc<Tls>>,
-    /// The names by which a browser may reach the server in plaintext. `*` allows all.
+    /// The host names by which a browser may reach the server in plaintext. `*` allows all names.
     pub hosts: Vec<String>,
-    /// Serves the files of the console wherever the gateway is served.
+    /// True if the web console is served on every listener that serves the gateway.
     pub has_console: bool,
     /// The keys that verify JWTs.
     pub jwt: Option<Arc<Jwt>>,
-    /// The counters through which the executors share their limits.
+    /// The counters with which all executors together enforce the limits on connections and memory.
     pub totals: Totals,
-    /// Holds clients while the server starts.
+    /// The gate that holds the connections of gRPC clients while the server starts.
     pub lobby: Lobby,
 }
 
-/// The use of the limits by all executors. Clones share it.
+/// The connections and the memory in use on all executors together, by which the limits are enforced. Clones share the counters.
 #[derive(Clone, Default)]
 pub struct Totals {
     pub(super) connections: Arc<AtomicUsize>,
@@ -44,10 +44,10 @@ pub struct Totals {
     pub(super) borrowed_bytes: Arc<AtomicUsize>,
 }
 
-/// What one listener serves, beside the health pages.
+/// The APIs that one listener serves. Every listener also serves the health pages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Services {
-    /// The use of TLS.
+    /// Whether the listener accepts TLS, plaintext or both.
     pub scheme: Scheme,
     /// Serves gRPC.
     pub grpc: bool,
@@ -58,29 +58,30 @@ pub struct Services {
 }
 
 impl Services {
-    /// Returns gRPC and the gateway, without metrics.
+    /// Returns the services of a listener for gRPC and the gateway, without `/metrics`.
     #[must_use]
     pub fn api(scheme: Scheme) -> Services {
         Services { scheme, grpc: true, gateway: true, metrics: false }
     }
 }
 
+/// The state that all client connections of one executor share.
 pub(super) struct Port<B> {
     pub(super) backend: Rc<B>,
     pub(super) observer: Rc<dyn Observer>,
     pub(super) config: PortConfig,
     pub(super) limits: Limits,
-    /// See [`Limits::request_bytes`].
+    /// The budget for admitted large requests. See [`Limits::request_bytes`].
     pub(super) request_bytes: Budget,
-    /// See [`Limits::buffer_bytes`].
+    /// The budget for open calls, waiting requests and small unread responses. See [`Limits::buffer_bytes`].
     pub(super) buffer_bytes: Budget,
-    /// See [`Limits::window_bytes`].
+    /// The budget for the bytes that busy pipelines send ahead. See [`Limits::window_bytes`].
     pub(super) window_bytes: Budget,
-    /// Counts the free memory that the requests of stalled connections have borrowed.
+    /// Counts the memory of requests that were admitted outside the request budget to resolve a stall behind a proxy. This budget has no limit of its own.
     pub(super) borrowed_bytes: Budget,
-    /// The number of incomplete requests on this executor's connections of HTTP/2.
+    /// The number of incomplete requests on this executor's HTTP/2 connections.
     pub(super) incomplete_requests: Cell<usize>,
-    /// The number of the last connection, by which the budgets tell those of a client apart.
+    /// The number given to the newest connection. The budgets use these numbers to distinguish the connections of one client.
     pub(super) last_connection: Cell<u64>,
     /// Cancelled when the server starts to drain.
     pub(super) drain: CancellationToken,
@@ -88,19 +89,19 @@ pub(super) struct Port<B> {
 
 /// The client of one connection.
 pub(super) struct Remote {
-    /// The address of the client's accounts.
+    /// The address to whose budgets the client is charged. All addresses of an IPv6 /64 network count as one, and so do all Unix sockets.
     pub(super) origin: IpAddr,
     pub(super) services: Services,
     pub(super) access: Access,
-    /// The common name of the client's certificate.
+    /// The hash of the common name in the client's certificate, if certificates identify users.
     pub(super) user: Option<NameHash>,
     pub(super) is_encrypted: bool,
-    /// It has the user agent of the last call.
+    /// The client's address, certificate name and user agent, for logs and metrics. The user agent is that of the most recent call.
     pub(super) source: Arc<Source>,
 }
 
 impl Remote {
-    /// Describes the client of a stream whose TLS handshake is finished.
+    /// Describes the client of `stream`, whose TLS handshake must be finished.
     pub(super) fn new(
         addr: Option<SocketAddr>,
         services: Services,
@@ -108,12 +109,14 @@ impl Remote {
         tls: Option<&Tls>,
     ) -> Remote {
         let shown = stream.certificate();
-        // A listener that accepts plaintext cannot ask a client for proof.
+        // A listener that accepts plaintext cannot require a certificate, so a client without one gets administrative access there.
         let is_open = shown.is_none() && services.scheme != Scheme::Tls;
         let is_admin = is_open || tls.is_none_or(|tls| tls.is_admin(shown));
+
         let name = tls.zip(shown).and_then(|(tls, shown)| tls.common_name(shown));
         let user =
             name.as_ref().filter(|(_, is_user)| *is_user).map(|(name, _)| NameHash::of(name));
+
         let addr = addr.map(|addr| SocketAddr::new(addr.ip().to_canonical(), addr.port()));
         Remote {
             origin: origin_of(addr),
@@ -129,7 +132,7 @@ impl Remote {
         }
     }
 
-    /// Returns the source of a call with these headers.
+    /// Returns the client's identity for a call with these headers, after updating the user agent if it has changed.
     pub(super) fn source(&mut self, headers: &HeaderMap) -> Arc<Source> {
         let agent = headers.get(USER_AGENT).map_or(&[][..], HeaderValue::as_bytes);
         if !self.source.agent.is(agent) {

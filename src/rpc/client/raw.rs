@@ -1,4 +1,4 @@
-//! The codec of `/kv/KEY`: a body is a value, and the head has all else. [`KeyCall`] maps it to a method.
+//! The codec of `/kv/KEY`, where the HTTP body is the raw value, and the URL and headers carry everything else. [`KeyCall`] maps such a request to a method of the service.
 
 mod list;
 
@@ -22,27 +22,28 @@ use list::ListWriter;
 
 pub(super) const PREFIX: &str = "/kv/";
 const BINARY: &str = "application/octet-stream";
-/// Without a charset, Python's requests guesses one, and garbles short texts. No browser renders this type.
+/// The content type of a value that is valid UTF-8. Without a charset, Python's `requests` guesses one, and garbles short texts. No browser renders this type.
 const TEXT: &str = "application/octet-stream; charset=utf-8";
 
-/// See [`Decoder`](super::codec::Decoder), which describes the methods.
+/// The request decoder for `/kv/KEY`. [`Decoder`](super::codec::Decoder) documents the methods.
 pub(super) struct RawDecoder {
     call: Rc<KeyCall>,
     limits: TxnLimits,
-    /// The size of the body, if the head states it or the body has ended.
+    /// The size of the whole body. It is known from `Content-Length`, or once the body has ended.
     whole_bytes: Option<usize>,
     value: BytesMut,
 }
 
+/// The response encoder for `/kv/KEY`.
 pub(super) struct RawEncoder {
     call: Rc<KeyCall>,
-    /// The head of the pushed response.
+    /// The HTTP status and headers for the response that was pushed.
     head: Response<()>,
-    /// The rest of its body, if that is a list.
+    /// The writer of the remaining body, if the response is a list of keys.
     list: Option<ListWriter>,
 }
 
-/// Returns the call for the `path` after `/kv/`, or `None` if the route lacks the HTTP method.
+/// Parses a request whose path is `/kv/` followed by `path`. Returns `None` if the HTTP method is not supported.
 pub(super) fn parse(path: &str, head: &Parts) -> Result<Option<KeyCall>, Error> {
     let verb = match head.method {
         Verb::GET => KeyVerb::Get,
@@ -52,13 +53,15 @@ pub(super) fn parse(path: &str, head: &Parts) -> Result<Option<KeyCall>, Error> 
         Verb::DELETE => KeyVerb::Delete,
         _ => return Ok(None),
     };
+
     let field = |name: HeaderName| {
         let lines: Vec<_> = head.headers.get_all(name).iter().map(HeaderValue::as_bytes).collect();
         (!lines.is_empty()).then(|| lines.join(&b','))
     };
+
     let is_encoded =
         field(CONTENT_ENCODING).is_some_and(|it| !it.eq_ignore_ascii_case(b"identity"));
-    // Ignoring these would store another value than the client means.
+    // Reject these headers, because ignoring them would store a different value than the client intended.
     if verb == KeyVerb::Put && (is_encoded || head.headers.contains_key(CONTENT_RANGE)) {
         let fault =
             "Content-Encoding and Content-Range are not supported; send the whole value as it is";
@@ -81,7 +84,7 @@ impl RawDecoder {
         self.value.extend_from_slice(data);
     }
 
-    /// Refuses a stated size before the body is read, and so before HTTP/1.1 sends `100 Continue`.
+    /// Returns true once the body has ended. Rejects an oversized `Content-Length` before the body is read, and so before HTTP/1.1 sends `100 Continue`.
     pub(super) fn is_complete(&mut self, has_ended: bool) -> Result<bool, Error> {
         let bytes = self.value.len().max(self.whole_bytes.unwrap_or(0));
         if bytes > self.limits.bytes {
@@ -162,7 +165,7 @@ impl RawEncoder {
     }
 }
 
-/// Returns the response, without the body of a list.
+/// Converts a result to an HTTP response. For a list, the body is left empty, because it is written in chunks later.
 fn respond(result: &KeyResult) -> Response<Bytes> {
     let empty = |status| reply::head(status, BINARY, None).map(|()| Bytes::new());
     let (mut response, revision) = match result {
@@ -188,6 +191,7 @@ fn respond(result: &KeyResult) -> Response<Bytes> {
             return refusal(StatusCode::PRECONDITION_FAILED, Code::FailedPrecondition, message);
         }
     };
+
     let tag = HeaderValue::try_from(format!("\"{revision}\"")).expect("it is printable");
     response.headers_mut().insert(ETAG, tag);
     private(response)
@@ -196,7 +200,7 @@ fn respond(result: &KeyResult) -> Response<Bytes> {
 /// Returns the response to a call that has failed.
 pub(super) fn failure(status: &Status) -> Response<Bytes> {
     let http_status = match status.reason {
-        // Their codes would give 429, on which clients retry, and 400.
+        // The gRPC codes of these errors would map to 429, which makes clients retry, and to 400.
         "MESSAGE_TOO_LARGE" | "REQUEST_TOO_LARGE" => StatusCode::PAYLOAD_TOO_LARGE,
         "USER_EMPTY" | "OLD_AUTH_REVISION" => {
             let message = "send a current token of /v3/auth/authenticate in Authorization, or a password (curl -u)";
@@ -215,7 +219,7 @@ pub(super) fn failure(status: &Status) -> Response<Bytes> {
     error(http_status, status.code, &status.message, status.outcome)
 }
 
-/// Returns an error that only HTTP has, and that has changed nothing.
+/// Returns an error response for a request that had no effect, with an explicit HTTP status.
 pub(super) fn refusal(status: StatusCode, code: Code, message: &str) -> Response<Bytes> {
     error(status, code, message, Outcome::NotDone)
 }
@@ -233,13 +237,13 @@ fn error(status: StatusCode, code: Code, message: &str, outcome: Outcome) -> Res
     let body = json!({ "code": code as u8, "message": message, "outcome": outcome });
     let mut response = reply::whole(status, reply::JSON, format!("{body}\n"));
     if status == StatusCode::UNAUTHORIZED {
-        // With `Basic`, a browser would ask for the password, and then send it for any page.
+        // Do not offer `Basic`: a browser would prompt for the password, and then send it on behalf of any page.
         response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
     }
     private(response)
 }
 
-/// Keeps a response from caches and from pages of other origins. Even an error tells whether a key exists.
+/// Adds the headers that keep a response out of caches and away from pages of other origins. Errors need them too, because even an error reveals whether a key exists.
 fn private(mut response: Response<Bytes>) -> Response<Bytes> {
     let headers = response.headers_mut();
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));

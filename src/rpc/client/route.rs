@@ -1,4 +1,4 @@
-//! Reads the head of a request: its method or page, its options, and whether it is refused.
+//! Routes a request by its path and headers: selects the API method or page, parses the call's options, and rejects unsupported or cross-origin requests.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -23,21 +23,24 @@ use crate::service::{
 };
 use crate::types::Format;
 
-/// What a request asks for.
+/// The way in which a request is served, as determined from its path and headers.
 pub(super) enum Route {
     Call(CallOptions),
+    /// A health or version page, such as `/readyz`.
     Page(Box<Page>),
     Metrics,
-    /// A response that needs neither memory nor the service.
+    /// A fixed response, such as a file of the console. It needs no memory budget and no call to the service.
     Static(Box<Response<Bytes>>),
+    /// An error response for a request that is rejected because of its path or headers.
     Refusal(Box<Response<Bytes>>),
 }
 
+/// The method, the codec and the options of a call, parsed from its request headers.
 #[derive(Clone, Debug)]
 pub(super) struct CallOptions {
     pub(super) method: Method,
     pub(super) codec: Codec,
-    /// The key and the preconditions, with [`Codec::Raw`].
+    /// The key and the preconditions of a `/kv/KEY` request. `Some` only with [`Codec::Raw`].
     pub(super) key_call: Option<Rc<KeyCall>>,
     pub(super) is_pipelined: bool,
     pub(super) timeout: Option<Duration>,
@@ -47,7 +50,7 @@ pub(super) struct CallOptions {
 }
 
 impl CallOptions {
-    /// The options of a page, which the server asks for itself.
+    /// The options for the checks of a health page, which the server runs with its own credential.
     pub(super) const PAGE: CallOptions = CallOptions {
         method: Page::METHOD,
         codec: Codec::Json,
@@ -78,7 +81,7 @@ impl CallOptions {
     }
 }
 
-/// Returns the route of a request. `te: trailers` is not required, because some proxies strip it.
+/// Returns the route of a request. gRPC's `te: trailers` header is not required, because some proxies strip it.
 pub(super) fn route(
     head: &Parts,
     remote: &Remote,
@@ -88,6 +91,7 @@ pub(super) fn route(
     let serves_grpc = remote.services.grpc && head.version == Version::HTTP_2;
     let metadata = Metadata::of(&head.headers);
     let is_call = head.method == Verb::POST && metadata.content_type.is_some_and(is_grpc);
+
     let refusal = if serves_grpc && is_call {
         match of_grpc(head, &metadata, credentials) {
             Ok(options) => return Route::Call(options),
@@ -120,6 +124,7 @@ fn of_grpc(
     let path = head.uri.path();
     let headers = &head.headers;
     let method = Method::by_path(path).ok_or_else(|| Error::UnknownMethod(path.to_owned()))?;
+
     let is_gzip = match metadata.encoding.map(HeaderValue::as_bytes) {
         None | Some(b"identity") => false,
         Some(b"gzip") => true,
@@ -127,6 +132,7 @@ fn of_grpc(
             return Err(Error::UnsupportedEncoding(String::from_utf8_lossy(other).into()));
         }
     };
+
     Ok(CallOptions {
         method,
         codec: Codec::Grpc { is_gzip },
@@ -142,9 +148,9 @@ fn of_grpc(
     })
 }
 
-/// Returns the latest store format of mökv's backups that a client reads, or `None` for etcd's format.
+/// Returns the newest store format that the client can read in a mökv backup, according to its headers. Returns `None` if the client wants etcd's snapshot format.
 fn backup_format(headers: &HeaderMap) -> Result<Option<Format>, Error> {
-    // The default stays when a format is added: a client that states none cannot read that.
+    // Do not raise the default when a format is added: a client that states no format cannot read newer ones.
     const DEFAULT: Format = Format(4);
     const OLDEST: Format = Format(3);
 
@@ -158,6 +164,7 @@ fn backup_format(headers: &HeaderMap) -> Result<Option<Format>, Error> {
     })
 }
 
+/// Returns the route of a request that is not gRPC: the console, `/kv/KEY`, the JSON gateway, a health page or the metrics.
 #[cold]
 fn of_http(
     head: &Parts,
@@ -173,6 +180,7 @@ fn of_http(
         is_browser && !remote.is_encrypted && !has_allowed_host(headers, &config.hosts);
     let has_console = config.has_console && services.gateway && !is_misdirected;
     let path = ["/v3/", "/v3beta/"].iter().find_map(|it| uri.path().strip_prefix(it));
+
     let refuse = |status, code, message| {
         if key.is_some() {
             return raw::refusal(status, code, message);
@@ -181,6 +189,7 @@ fn of_http(
         *refusal.status_mut() = status;
         refusal
     };
+
     let refusal = if has_console
         && *verb != Verb::OPTIONS
         && let Some(file) = console::respond(head)
@@ -196,7 +205,7 @@ fn of_http(
         let message = "the only supported Transfer-Encoding is chunked; send the body as it is";
         refuse(StatusCode::NOT_IMPLEMENTED, Code::Unimplemented, message)
     } else if *verb == Verb::OPTIONS {
-        // Load balancers check a server with it. No header allows another origin.
+        // Load balancers use OPTIONS as a health check. The response has no CORS headers, so it permits no other origin.
         return Route::Static(Box::new(reply::whole(StatusCode::OK, TEXT, "")));
     } else if let Some(key) = key {
         match of_key(key, head, credentials) {
@@ -226,14 +235,14 @@ fn of_http(
     Route::Refusal(Box::new(refusal))
 }
 
-/// Returns true if the body is still encoded after hyper has removed one `chunked`.
+/// Returns true if the request has a transfer coding besides the one `chunked` that hyper decodes.
 fn has_unknown_coding(headers: &HeaderMap) -> bool {
     let lines = headers.get_all(TRANSFER_ENCODING).into_iter();
     let codings = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b','));
     let changes_body =
         |coding: &&[u8]| !coding.is_empty() && !coding.eq_ignore_ascii_case(b"identity");
 
-    // hyper refuses a request whose last coding is not `chunked`.
+    // One of the codings is always `chunked`, because hyper rejects a request whose last coding is not.
     codings.map(<[u8]>::trim_ascii).filter(changes_body).count() > 1
 }
 
@@ -259,7 +268,7 @@ fn of_key(
     let credential = credentials.read_http(&head.headers);
     let mut options = gateway_options(call.method(), &head.headers, credential)?;
 
-    // At a member that is cut off, a wait would miss every change.
+    // A wait must fail without a leader, because a member that is cut off from the cluster would miss every change.
     options.requires_leader |= options.method == Method::WaitKeys;
     Ok(Some(CallOptions { codec: Codec::Raw, key_call: Some(Rc::new(call)), ..options }))
 }
@@ -296,7 +305,7 @@ mod tests {
 
     const GRPC: (&str, &str) = ("content-type", "application/grpc");
 
-    /// Returns the options of a call over HTTP/2, or the HTTP status and the gRPC status of its refusal.
+    /// Routes an HTTP/2 request. Returns the call's options, or the HTTP status and the gRPC status with which it is rejected.
     fn options(
         target: &str,
         headers: &[(&str, &str)],

@@ -1,5 +1,4 @@
-//! Limits the connections of all executors together. At the limit, a new connection replaces one of its
-//! own executor.
+//! Limits the number of client connections of all executors together. At the limit, a new connection evicts another connection of the same executor, or is rejected.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -12,43 +11,42 @@ use std::time::{Duration, Instant};
 
 use crate::service::Limits;
 
-/// An eviction looks at this many of the newest connections, which hold the unfinished handshakes, and
-/// at as many others in turn. Looking at all would let a flood of connections occupy the executor.
+/// The number of connections that an eviction examines in each of two samples: the newest connections, which include the unfinished handshakes, and a rotating sample of all. Examining every connection would let a flood of connections occupy the executor.
 const SAMPLE: usize = 512;
 
-/// The connections that are open and not evicted.
+/// The slots of one executor's connections that are open and not evicted.
 #[derive(Default)]
 pub(super) struct Slots {
     open: BTreeMap<u64, Rc<Slot>>,
-    /// Their number on all executors.
+    /// The number of such connections on all executors together.
     all_open: Arc<AtomicUsize>,
-    /// The number of connections of each client that has one.
+    /// The number of connections of each client address on this executor. Addresses without any are absent.
     held: BTreeMap<IpAddr, usize>,
     next_number: u64,
-    /// The number at which the next sample begins.
+    /// The connection number at which the next rotating sample begins.
     sample_from: u64,
 }
 
-/// The slot of one connection.
+/// One connection's share of the connection limit, and the state by which it may be evicted.
 pub(super) struct Slot {
     number: u64,
-    /// The address of the client's accounts.
+    /// The client address for which the connection is counted.
     pub(super) origin: IpAddr,
     pub(super) usage: Cell<Usage>,
-    /// The connection must end, because another one needs its slot.
+    /// True if the connection must close, because a new connection has taken its slot.
     pub(super) is_evicted: Cell<bool>,
-    /// Wakes the connection out of turn, so that an evicted one frees its file descriptor at once.
+    /// The waker of the connection's task. It bypasses the fair queue, so that an evicted connection frees its file descriptor at once.
     pub(super) task: RefCell<Option<Waker>>,
 }
 
-/// The use of a connection. Connections are evicted in ascending order of this value.
+/// How actively a connection is used. Connections are evicted in ascending order of this value, so the order of the fields matters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Usage {
-    /// The handshakes are finished, or the first head of HTTP/1 has come.
+    /// True once the TLS and HTTP/2 handshakes are finished, or the headers of the first HTTP/1 request have arrived.
     pub(super) is_established: bool,
-    /// A call is open.
+    /// True if the connection has an open call.
     pub(super) is_busy: bool,
-    /// The time when a request was last answered, or when the connection was accepted.
+    /// The time of the last response, or the time at which the connection was accepted if there was none.
     pub(super) last: Instant,
 }
 
@@ -65,7 +63,7 @@ impl Slots {
         now: Instant,
     ) -> Option<Rc<Slot>> {
         let is_full = self.all_open.fetch_add(1, Ordering::Relaxed) >= limits.max_connections;
-        // An executor without connections could never replace one.
+        // An executor without connections has none to evict. It exceeds the limit instead, or it could never serve a client.
         if is_full && !self.open.is_empty() {
             let min_idle = Duration::from_millis(limits.min_idle_ms);
             let Some(evicted) = self.choose(origin, min_idle, now) else {
@@ -74,8 +72,11 @@ impl Slots {
             };
             self.remove(&evicted);
             evicted.is_evicted.set(true);
-            evicted.task.borrow().iter().for_each(Waker::wake_by_ref);
+            if let Some(task) = &*evicted.task.borrow() {
+                task.wake_by_ref();
+            }
         }
+
         let slot = Rc::new(Slot {
             number: self.next_number,
             origin,
@@ -89,7 +90,7 @@ impl Slots {
         Some(slot)
     }
 
-    /// Frees a slot, unless it was evicted.
+    /// Frees a slot. Does nothing if the slot was already freed by an eviction.
     pub(super) fn remove(&mut self, slot: &Slot) {
         if self.open.remove(&slot.number).is_some() {
             self.all_open.fetch_sub(1, Ordering::Relaxed);
@@ -104,22 +105,28 @@ impl Slots {
         self.held.get(&origin).copied().unwrap_or(0)
     }
 
-    /// Chooses an unfinished handshake, or else a connection of the client with the most, or else an
-    /// idle one. The client with the most can replace only an idle one of its own.
+    /// Chooses the connection to evict for a new connection of `asking`, or returns `None` if none may be evicted.
+    ///
+    /// Prefers an unfinished handshake, then a connection of the client with the most connections, then an idle connection. If `asking` itself has the most connections, it can evict only an idle connection of its own.
     fn choose(&mut self, asking: IpAddr, min_idle: Duration, now: Instant) -> Option<Rc<Slot>> {
         let in_turn =
             self.open.range(self.sample_from..).chain(self.open.range(..self.sample_from));
         let in_turn = in_turn.map(|(_, slot)| slot).take(SAMPLE);
         self.sample_from = in_turn.clone().last()?.number + 1;
         let sample = self.open.values().rev().take(SAMPLE).chain(in_turn);
+
+        // The client with the most connections loses one only if it has at least two more than the requester.
         let largest = sample.clone().map(|slot| slot.origin).max_by_key(|it| self.held_by(*it));
         let largest = largest.filter(|it| self.held_by(*it) > self.held_by(asking) + 1);
         let closes_own = largest.is_none() && self.held_by(asking) > 0;
+
+        // Protected connections sort last, and are evicted only if they are idle.
         let order = |slot: &&Rc<Slot>| {
             let usage = slot.usage.get();
             let largest = largest.unwrap_or(asking);
             (slot.origin != largest && (usage.is_established || closes_own), usage)
         };
+
         let next = sample.min_by_key(order)?;
         let (is_spared, Usage { is_busy, last, .. }) = order(&next);
         let is_idle = !is_busy && now.saturating_duration_since(last) >= min_idle;

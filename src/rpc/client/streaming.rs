@@ -1,7 +1,6 @@
-//! A call whose response takes several turns: a stream, a large message, or a slow client.
+//! Drives a response that cannot be sent at once: a stream, a large message, or a response to a slow client.
 //!
-//! The service gets credit for the next response only when the client's window has admitted the
-//! last one. So a slow client makes the server hold one response, and the producer waits.
+//! The service gets credit for the next response only after the previous one has fit into the client's flow-control window. So the server holds only one response for a slow client, and the handler that produces them waits.
 
 use std::task::{Context, Poll, ready};
 
@@ -10,27 +9,30 @@ use super::exchange::{Abort, Responder};
 use super::outflow::Outflow;
 use crate::service::{Input, Method, Permit, Response};
 
+/// The state of a response that is sent in several steps, and of the request stream if the call is bidirectional.
 pub(super) struct Streaming<R: Responder> {
     pub(super) outflow: Outflow<R>,
-    /// The head waits for the first output of the service. So a stream that it refuses ends with a
-    /// single HEADERS frame, as on etcd. `eetcd` notices no other refusal.
+    /// True while the response headers wait for the first output of the service. A stream that the service rejects thus ends with a single HEADERS frame, as on etcd. Erlang's `eetcd` notices no other form of rejection.
     pub(super) is_opening: bool,
-    /// The next response. It is encoded when the socket has room.
+    /// The next response. It is encoded only when the socket's send buffer has space.
     pub(super) response: Option<Response>,
     pub(super) then: NextStep,
-    /// The client's messages, in a two-way stream.
+    /// The reader of the client's messages, if the call is a bidirectional stream.
     pub(super) requests: Option<Body<R::Body>>,
-    /// The service waits for them.
+    /// True if the service has asked for the client's next messages, and has not got them yet.
     pub(super) is_receiving: bool,
-    /// Covers the memory that the service does not count.
+    /// The permit for the memory of small unsent responses, which the service does not budget.
     pub(super) buffer: Permit,
 }
 
-/// The step after all responses so far are sent.
+/// What a call does once all its responses so far are sent.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum NextStep {
+    /// Wait for the next output of the service.
     Wait,
+    /// Send [`Input::Credit`], so that the service produces the next response.
     Credit,
+    /// End the call with success.
     Finish,
 }
 
@@ -53,18 +55,21 @@ impl<R: Responder> Streaming<R> {
                     .into_iter()
                     .try_for_each(|it| method.decode(it, budgets.txn).map(|it| decoded.push(it)));
                 match result {
+                    // Deliver the valid messages first, and report the error after their responses.
                     Err(error) if !decoded.is_empty() => requests.failure = Some(error.into()),
                     result => result?,
                 }
                 return Poll::Ready(Ok(Some(Input::Messages(decoded))));
             }
         }
+
         if self.is_opening {
             return Poll::Pending;
         }
 
         ready!(self.outflow.poll_sent(self.response.take(), self.then == NextStep::Finish, cx))?;
         self.buffer.charge(0);
+
         match std::mem::replace(&mut self.then, NextStep::Wait) {
             NextStep::Wait => {
                 let requests = self.requests.as_mut().filter(|_| self.is_receiving);

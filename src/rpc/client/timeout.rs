@@ -20,12 +20,13 @@ pub(super) struct TimeoutError;
 /// Parses the value of a `grpc-timeout` header.
 ///
 /// # Errors
-/// When the value does not have the form above.
+/// When the value is not 1 to 8 digits followed by one of the units `H`, `M`, `S`, `m`, `u` and `n`.
 pub(super) fn parse_timeout(value: &[u8]) -> Result<Duration, TimeoutError> {
     let (unit, digits) = value.split_last().ok_or(TimeoutError)?;
     if digits.is_empty() || digits.len() > MAX_DIGITS {
         return Err(TimeoutError);
     }
+
     let mut amount = 0u64;
     for digit in digits {
         if !digit.is_ascii_digit() {
@@ -33,6 +34,7 @@ pub(super) fn parse_timeout(value: &[u8]) -> Result<Duration, TimeoutError> {
         }
         amount = amount * 10 + u64::from(digit - b'0');
     }
+
     match unit {
         b'H' => Ok(Duration::from_secs(amount * 3600)),
         b'M' => Ok(Duration::from_secs(amount * 60)),

@@ -1,14 +1,12 @@
-//! Keeps a task from scheduling itself for work that its current turn will do anyway.
+//! A waker that keeps a connection's task from rescheduling itself for work that its current time slice will do anyway.
 //!
-//! `h2` wakes the connection's task whenever something is queued, and that task itself does all the
-//! queueing. So the waker in this module only records a wake during a turn, and does not schedule
-//! another one.
+//! `h2` wakes the connection's task whenever something is queued, and that same task does all the queueing. So while the task is running, this waker only records a wake, and does not schedule another poll.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::task::{Wake, Waker};
 
-/// The waker that one connection's task passes to `h2` and its calls.
+/// The waker that a connection's task passes to `h2` and to its calls. While the task is running, it only records a wake instead of scheduling the task again.
 pub(super) struct Turn {
     task: Waker,
     running: AtomicBool,
@@ -20,18 +18,18 @@ impl Turn {
         Turn { task, running: AtomicBool::new(false), woken: AtomicBool::new(false) }
     }
 
-    /// Begins a turn. Wakes are recorded from now on.
+    /// Marks the start of the task's time slice. From now on, wakes are only recorded.
     pub(super) fn begin(&self) {
         self.woken.store(false, SeqCst);
         self.running.store(true, SeqCst);
     }
 
-    /// Returns true if a wake came since the last call. This turn must then handle it.
+    /// Returns true if a wake was recorded since the last call, and clears it. The caller must then handle the wake in this time slice.
     pub(super) fn take_woken(&self) -> bool {
         self.woken.swap(false, SeqCst)
     }
 
-    /// Ends a turn: wakes schedule the task again, an unhandled one at once.
+    /// Marks the end of the task's time slice, so that wakes schedule the task again. Schedules it at once if a recorded wake was not handled.
     pub(super) fn end(&self) {
         self.running.store(false, SeqCst);
         if self.take_woken() {
@@ -46,7 +44,7 @@ impl Wake for Turn {
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        // `end` does this in reverse order, so one of the two sees the other's store.
+        // `end` clears `running` and then reads `woken`, which is the opposite order. So at least one side sees the other's store, and no wake is lost.
         self.woken.store(true, SeqCst);
         if !self.running.load(SeqCst) {
             self.task.wake_by_ref();

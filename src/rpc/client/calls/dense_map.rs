@@ -1,6 +1,6 @@
-//! A map from tokens to large values, which lie side by side.
+//! A map from call tokens to large values that stores the values contiguously, in a slab.
 //!
-//! A hash table would scatter the calls of one pipelined message, and each stage would miss the cache for each.
+//! A hash table would scatter the calls of one pipeline message in memory, and every processing stage would have a cache miss per call.
 
 use foldhash::fast::FixedState;
 use hashbrown::HashMap;
@@ -32,7 +32,7 @@ impl<T> DenseMap<T> {
         self.values.iter().map(|(_, (_, value))| value)
     }
 
-    /// Adds the value of a token that has none.
+    /// Inserts a value. The map must not contain `token` yet.
     pub(super) fn insert(&mut self, token: u64, value: T) {
         self.slots.insert(token, self.values.insert((token, value)));
     }
@@ -41,7 +41,7 @@ impl<T> DenseMap<T> {
         Some(self.values.remove(self.slots.remove(&token)?).1)
     }
 
-    /// Frees the unused memory if that is over three quarters.
+    /// Frees the unused capacity if more than three quarters of it are unused.
     pub(super) fn shrink(&mut self) {
         if self.values.capacity() > 4 * self.len() {
             self.values.compact(|(token, _), _, slot| self.slots.insert(*token, slot).is_some());

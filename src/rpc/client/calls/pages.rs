@@ -1,4 +1,4 @@
-//! Serves the health pages and the metrics. A health page is a call that waits once for each of its checks.
+//! Serves the health pages, such as `/readyz`, and `/metrics`. A health page is a list of checks, which are passed to the service one after another as ordinary requests.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::rpc::client::streaming::{NextStep, Streaming};
 use crate::service::{Code, Page};
 
 impl<B: Backend, R: Responder> Calls<B, R> {
-    /// Makes the next check of a page, or sends the page after the last one.
+    /// Submits the next check of a health page to the service, or sends the page if no check is left.
     pub(super) fn check(&mut self, mut call: Call, responder: R, page: Box<Page>) {
         let Some((request, requires_leader)) = page.next_request() else {
             let (status, end) = match page.is_healthy() {
@@ -30,6 +30,8 @@ impl<B: Backend, R: Responder> Calls<B, R> {
             let sent = self.reply(responder, reply::whole(status, content_type, page.body()));
             return self.end(&call, sent.map_or(CallEnd::Cancelled, |()| end));
         };
+
+        // Each check is a separate call for the service, with a new token and its own deadline.
         self.close(&call, true);
         let timeout = Some(Duration::from_millis(Page::TIMEOUT_MS));
         call.page = Some(page);
@@ -39,6 +41,7 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         self.waiting.insert(call.token, Waiting { call, responder });
     }
 
+    /// Starts the response to `/metrics`. The text can be large, so it is sent with flow control.
     pub(super) fn send_metrics(&mut self, call: Call, mut responder: R) {
         let text = Bytes::from(self.port.observer.metrics_text());
         if responder
@@ -47,6 +50,7 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         {
             return self.end(&call, CallEnd::Cancelled);
         }
+
         let mut sending = self.begin_sending(call, responder, None);
         let Streaming { outflow, then, buffer, .. } = &mut sending.streaming;
         buffer.charge(text.len());

@@ -1,20 +1,15 @@
-//! Runs the streams of `mokv.v1.Pipeline`. Each of their calls enters the service as a unary one does.
+//! Serves `mokv.v1.Pipeline`, a bidirectional stream whose messages each carry many calls. The service handles each of these calls like a unary call.
 //!
 //! ```text
 //!   messages ──> a call ──> admission, if it is large ──> service ──> small results ─┬─> messages
-//!                                                                 └─> large results ─┘   in turns
+//!                                                                 └─> large results ─┘   alternating
 //! ```
 //!
-//! The stream itself is a call in `sending`, so it has the rules of all streams for clients that stall. A
-//! call stays open until the client's window has taken its result. At the limit of open calls, the stream
-//! gets no further window. So a client that does not read holds bounded memory.
+//! The stream itself is a call in `sending`, so the timeouts for stalled clients apply to it as to any stream. A call stays open until its result has fit into the client's flow-control window. At the limit of open calls, the stream gets no more window for requests. So the memory held by a client that does not read is bounded.
 //!
-//! A drain, a faulty message and the client's end all stop the stream in one way: open calls finish, and
-//! the last message says that no other has begun.
+//! A shutdown, a malformed message and the end of the client's stream all stop a pipeline in the same way: the open calls finish, and a final message informs the client that no other call was started.
 //!
-//! A pipeline of small messages has a narrow window, so its client opens further pipelines instead of waiting. One with
-//! large messages may send a connection window ahead. A range of many megabytes is refused, because it would block the
-//! other results.
+//! A pipeline with small messages has a small window, so that its client opens more pipelines instead of waiting. A pipeline with large messages may send up to one connection window ahead. A range read of many megabytes is rejected, because its result would block all other results.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -35,53 +30,55 @@ use crate::rpc::client::streaming::NextStep;
 use crate::service::pipeline::{Envelope, last_message, put_result, take_call};
 use crate::service::{Encode, Error, Input, Method, Output, Overload, Permit, Response};
 
-/// The size at which a message takes no further small result.
+/// The size at which a response message is full, and no more small results are added to it.
 const RESULTS_BYTES: usize = 32 << 10;
-/// The longest wait for the client's end after the last message. A socket that closes while requests
-/// arrive is reset, and the client could lose results.
+/// The maximum wait for the client to end its stream after the server's final message. Closing a socket while requests still arrive resets it, and the client could lose results.
 const LINGER: Duration = Duration::from_secs(1);
 
-/// The state of one stream.
+/// The state of one pipeline stream.
 pub(super) struct Pipeline {
     waker: Waker,
-    /// The messages, or their rests, whose calls have not begun.
+    /// The received messages, or their unread remainders, whose calls have not been started yet.
     messages: VecDeque<Bytes>,
-    /// The part of the budget for requests that those messages hold. Their calls would wait in vain for it, so
-    /// they take up to as much again without waiting.
+    /// The part of the request budget that `messages` hold. It is released only after all their calls have started, so a call that waited for it could deadlock. Instead, the calls may overdraw the budget by about the same amount.
     admitted_bytes: usize,
+    /// The amount by which the calls of the current messages have overdrawn the request budget.
     taken_bytes: usize,
     open_calls: usize,
-    /// The tokens of the calls with a large request that waits, oldest first.
+    /// The tokens of the calls whose large request waits for admission, oldest first.
     admitting: VecDeque<u64>,
-    /// The tokens of the calls with a result, by its size.
+    /// The tokens of the calls whose result is ready to be encoded, in one queue for small results and one for large ones.
     small: VecDeque<u64>,
     large: VecDeque<u64>,
-    /// The size of the small results, which the service does not count.
+    /// The total size of the queued small results. The service does not budget them, so they are charged to the stream.
     small_bytes: usize,
-    /// The tokens of the calls whose results wait for the client's window.
+    /// The tokens of the calls whose results are encoded, and wait for the client's flow-control window.
     encoded: Vec<u64>,
-    /// The status of the stream, once no further call begins.
+    /// The status with which the stream will end. Once it is set, no new call is started.
     ending: Option<Result<(), Error>>,
     has_sent_last: bool,
 }
 
-/// An open call of a pipeline.
+/// An open call that arrived inside a pipeline stream.
 pub(super) struct Piped {
     pub(super) call: Call,
-    /// The token of its stream.
+    /// The token of the pipeline stream that carries this call.
     stream: u64,
+    /// The id that the client chose for the call, and by which it matches the result.
     id: u64,
     stage: PipedStage,
-    /// The parts of the response so far.
+    /// The chunks of the response received from the service so far, or the call's error.
     result: Result<SmallVec<Response, 1>, Error>,
 }
 
 enum PipedStage {
-    /// Has the request, its claim on the budget for requests, and its memory meanwhile.
+    /// The request waits for admission. Holds the encoded request, its queued claim on the request budget, and the buffer permit for its memory while it waits.
     Admitting(Box<(Bytes, Permit, Permit)>),
+    /// The service is executing the call.
     Waiting,
-    /// Has its part of [`Pipeline::small_bytes`].
+    /// The result waits to be encoded. Holds the amount that it adds to [`Pipeline::small_bytes`], which is zero for a large result.
     Answered(usize),
+    /// The result is part of a response message that waits for the client's window.
     Encoded,
 }
 
@@ -104,7 +101,7 @@ impl Pipeline {
         })
     }
 
-    /// Takes the budget of a large request. Returns false if that must wait.
+    /// Acquires the request budget for a large call. Returns false if the call must wait. If the call's own message holds part of the budget, the call overdraws the budget instead of waiting.
     fn acquire(&mut self, permit: &mut Permit, bytes: usize) -> bool {
         let fits = permit.acquire(bytes);
         if !fits && self.admitted_bytes > 0 {
@@ -114,12 +111,12 @@ impl Pipeline {
         fits || self.admitted_bytes > 0
     }
 
-    /// Returns true if the rest of a message waits for the service, and not for the client.
+    /// Returns true if the remaining calls of an admitted message are delayed by the service, and not by a client that does not read its results.
     pub(super) fn awaits_service(&self) -> bool {
         self.admitted_bytes > 0 && self.encoded.is_empty()
     }
 
-    /// Begins no further call.
+    /// Stops starting new calls. The stream ends with `status` once its open calls have finished.
     pub(super) fn stop(&mut self, status: Result<(), Error>) {
         self.messages.clear();
         self.ending.get_or_insert(status);
@@ -128,32 +125,37 @@ impl Pipeline {
 }
 
 impl<B: Backend, R: Responder> Calls<B, R> {
-    /// Sends results, and begins calls. Ready when the stream ends.
+    /// Sends the results that are ready, and starts the calls that have arrived. Returns `Ready` when the stream ends.
     pub(super) fn poll_pipeline(
         &mut self,
         stream: &mut Sending<R>,
         cx: &mut Context<'_>,
     ) -> Poll<Result<(), Abort>> {
         let token = stream.call.token;
-        // The service answers the stream's own call with the limits.
+        // The service responds to the pipeline call itself with the pipeline's limits. No call starts before that response.
         if stream.streaming.then == NextStep::Finish {
             let is_sent = self.send_results(stream, cx)?.is_ready();
             if self.pipeline(token).has_sent_last {
                 ready!(stream.requests().poll_discarded(cx))?;
                 return if is_sent { Poll::Ready(Ok(())) } else { Poll::Pending };
             }
+
             self.admit_requests(token);
             match self.begin_calls(stream, cx) {
                 Err(Abort::Failed(error)) => self.pipeline(token).stop(Err(error)),
                 other => other?,
             }
         }
+
+        // Buffer the request bytes that cannot be processed yet.
         let is_ending = self.pipeline(token).ending.is_some();
         match stream.requests().hold(&self.budgets, cx) {
             Err(Abort::Failed(_)) if is_ending => {}
             Err(Abort::Failed(error)) => self.pipeline(token).stop(Err(error)),
             other => other?,
         }
+
+        // Charge the results that wait for the client to its buffer budget.
         let waiting_bytes: usize = stream.streaming.outflow.waiting.iter().map(Bytes::len).sum();
         let small_bytes = self.pipeline(token).small_bytes + waiting_bytes.min(RESULTS_BYTES);
         stream.streaming.buffer.charge(small_bytes);
@@ -164,18 +166,20 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         self.pipelines.get_mut(&token).expect("its stream is open")
     }
 
-    /// Begins the calls that have arrived, as far as the limits allow. The end of a call continues this.
+    /// Starts the calls that have arrived, as far as the limits on open calls and memory allow. It runs again whenever a call ends.
     fn begin_calls(&mut self, stream: &mut Sending<R>, cx: &mut Context<'_>) -> Result<(), Abort> {
         let token = stream.call.token;
         let max_calls = self.port.limits.pipeline_calls();
         loop {
             let has_memory = self.memory.admits(self.open_calls(), false);
             let pipeline = self.pipelines.get_mut(&token).expect("its stream is open");
-            // A stream without an open call has nothing to wait for, so its next call fails.
+            // Without memory, wait for an open call to end. If no call is open, nothing would wake the stream, so one call is started and fails.
             let max_calls = if has_memory { max_calls } else { 1 };
             if pipeline.ending.is_some() || pipeline.open_calls >= max_calls {
                 return Ok(());
             }
+
+            // When all calls of the current messages have started, read the next messages.
             let Some(message) = pipeline.messages.front_mut() else {
                 stream.requests().finish_messages();
                 pipeline.admitted_bytes = 0;
@@ -184,7 +188,10 @@ impl<B: Backend, R: Responder> Calls<B, R> {
                 if !pipeline.admitting.is_empty() && buffers.used() > buffers.capacity() / 8 {
                     return Ok(());
                 }
-                stream.requests().failure.take().map_or(Ok(()), Err)?;
+
+                if let Some(abort) = stream.requests().failure.take() {
+                    return Err(abort);
+                }
                 match stream.requests().poll_messages(&mut self.budgets, cx)? {
                     Poll::Ready(none) if none.is_empty() => pipeline.stop(Ok(())),
                     Poll::Ready(messages) => pipeline.messages = messages.into(),
@@ -193,11 +200,14 @@ impl<B: Backend, R: Responder> Calls<B, R> {
                 pipeline.admitted_bytes = stream.requests().admitted_bytes();
                 continue;
             };
+
+            // Once the calls have overdrawn the request budget by more than their messages hold, wait until the open calls have ended.
             if pipeline.open_calls == 0 {
                 pipeline.taken_bytes = 0;
             } else if pipeline.taken_bytes > pipeline.admitted_bytes {
                 return Ok(());
             }
+
             match take_call(message)? {
                 Some(envelope) => {
                     pipeline.open_calls += 1;
@@ -208,6 +218,7 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         }
     }
 
+    /// Opens one call of a pipeline. The call fails at once if it is malformed or `has_memory` is false.
     fn begin_piped(&mut self, stream: &Call, envelope: Envelope, has_memory: bool) {
         let Envelope { id, timeout_ms, request } = envelope;
         let method = request.as_ref().map_or(Method::Pipeline, |(method, _)| *method);
@@ -215,6 +226,7 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         let options = CallOptions { method, timeout, is_pipelined: true, ..stream.options.clone() };
         let mut call = self.new_call(options, Arc::clone(&stream.source));
         self.port.observer.call_pipelined();
+
         let stage = match request {
             Ok((_, message)) if has_memory => self.admit(&mut call, stream.token, message),
             Ok(_) => Err(super::TOO_MANY_CALLS),
@@ -222,6 +234,7 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         };
         let (stage, failure) =
             stage.map_or_else(|error| (PipedStage::Waiting, Some(error)), |stage| (stage, None));
+
         let token = call.token;
         let result = Ok(SmallVec::new());
         self.piped.insert(token, Piped { call, stream: stream.token, id, stage, result });
@@ -230,7 +243,7 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         }
     }
 
-    /// Passes a request to the service, or lets it wait for its budget.
+    /// Passes a request to the service, or queues it for admission if it is large and the request budget is exhausted.
     fn admit(&mut self, call: &mut Call, stream: u64, message: Bytes) -> Result<PipedStage, Error> {
         let method = call.options.method;
         let bytes = method.decoded_bytes(message.len(), Some(&message), self.budgets.txn);
@@ -240,11 +253,13 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         let Some(mut claim) = permit.take_if(must_wait) else {
             return self.pass_on(call, Ok(message), permit).map(|()| PipedStage::Waiting);
         };
-        // `begin_calls` takes no further message while too much waits.
+
+        // A waiting request is charged to the buffer budget. To limit that, `begin_calls` reads no new message while requests wait and more than an eighth of the budget is used.
         let mut buffer = self.budgets.buffer_bytes.permit(self.remote.origin);
         if !buffer.resize(message.len()) {
             return Err(Error::Overloaded(Overload::WaitingRequests));
         }
+
         let pipeline = self.pipeline(stream);
         let waker = pipeline.waker.clone();
         claim.enqueue(bytes, || waker.wake());
@@ -252,7 +267,7 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         Ok(PipedStage::Admitting((Bytes::copy_from_slice(&message), claim, buffer).into()))
     }
 
-    /// Passes on the requests that have got their budget. A budget keeps the order of a connection's claims.
+    /// Passes the waiting requests that have been admitted to the service. The budget grants a connection's claims in order, so this stops at the first request that still waits.
     fn admit_requests(&mut self, stream: u64) {
         while let Some(&token) = self.pipeline(stream).admitting.front()
             && let Some(Piped { stage: PipedStage::Admitting(it), .. }) = self.piped.get(token)
@@ -269,7 +284,7 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         }
     }
 
-    /// Handles an output of the service or a failure, if a pipeline has the call.
+    /// Handles an output of the service, or a local failure, for a pipelined call. Ignores it if `token` is not an open pipelined call.
     pub(super) fn answer_piped(&mut self, token: u64, output: Output) {
         let Some(Piped { call, stream, stage, result, .. }) = self.piped.get_mut(token) else {
             return;
@@ -277,8 +292,9 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         let limits = &self.port.limits;
         let stream = *stream;
         let has_more = matches!(output, Output::More(_));
+
         match (output, &mut *result) {
-            // Others need the memory of a response that cannot be cut out of its message.
+            // The service wants the memory of this response back for other calls. An encoded result cannot be removed from its message, so the whole stream must end.
             (_, Ok(_)) if matches!(stage, PipedStage::Encoded) => {
                 return self.abort(stream, |_| Error::Unsent.into());
             }
@@ -288,6 +304,8 @@ impl<B: Backend, R: Responder> Calls<B, R> {
             (Output::End(Err(error)), Ok(_)) => *result = Err(error),
             _ => return,
         }
+
+        // Reject a result that grows too large. Otherwise ask for its next chunk, if there is one.
         let mut bytes: usize = result.iter().flatten().map(Encode::len_bytes).sum();
         let is_range = call.options.method == Method::Range;
         let max_bytes = limits.pipelined_bytes(is_range);
@@ -297,18 +315,23 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         } else if has_more {
             return self.port.backend.send(call.id.expect("it has an output"), Input::Credit);
         }
+
+        // The result is complete, so the deadline no longer applies.
         if let Some(deadline) = call.deadline.take() {
             self.deadlines.remove(&(deadline, token));
         }
         if result.is_err() {
             self.port.backend.close(call.id, false);
         }
+
+        // Queue the result for encoding, unless it is already queued or encoded.
         let pipeline = self.pipelines.get_mut(&stream).expect("its stream is open");
         match stage {
             PipedStage::Admitting(_) => pipeline.admitting.retain(|it| *it != token),
             PipedStage::Waiting => {}
             PipedStage::Answered(_) | PipedStage::Encoded => return,
         }
+
         let (queue, small_bytes) = match bytes > limits.small_response_bytes {
             true => (&mut pipeline.large, 0),
             false => (&mut pipeline.small, bytes),
@@ -319,7 +342,7 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         pipeline.waker.wake_by_ref();
     }
 
-    /// Sends messages while the client and the socket have room. Ready when none is left.
+    /// Sends result messages while the client's window and the socket's send buffer have space. Returns `Ready` when nothing is left to send.
     fn send_results(
         &mut self,
         Sending { call, streaming, .. }: &mut Sending<R>,
@@ -328,12 +351,15 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         let mut sent_bytes = 0;
         loop {
             ready!(streaming.outflow.poll_sent(streaming.response.take(), false, cx))?;
+
+            // All encoded results have been sent, so their calls end.
             let sent = std::mem::take(&mut self.pipeline(call.token).encoded);
             for &token in &sent {
                 let Piped { call, result, .. } = self.piped.remove(token).expect("it is open");
                 let failure = result.err().map(|error| CallEnd::Failed(error.code()));
                 self.end(&call, failure.unwrap_or(CallEnd::Succeeded));
             }
+
             let has_room = sent_bytes < self.room_bytes;
             let pipeline = self.pipeline(call.token);
             pipeline.open_calls -= sent.len();
@@ -354,13 +380,13 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         }
     }
 
-    /// Returns a message of small results, followed by one with a large result. So neither kind waits
-    /// for more than one message of the other.
+    /// Encodes one message of small results, followed by one message with a single large result. Neither kind of result thus waits for more than one message of the other kind.
     fn encode_results(&mut self, stream: u64) -> Bytes {
         let Pipeline { small, large, small_bytes, encoded, .. } =
             &mut **self.pipelines.get_mut(&stream).expect("its stream is open");
         let mut out = BytesMut::with_capacity(RESULTS_BYTES.min(*small_bytes) + ANSWER_BLOCK_BYTES);
         encoded.reserve(small.len());
+
         for (queue, full_bytes) in [(small, RESULTS_BYTES), (large, 1)] {
             framing::put_unless_empty(&mut out, |out| {
                 let end = out.len() + full_bytes;
@@ -386,10 +412,11 @@ impl<B: Backend, R: Responder> Calls<B, R> {
                 }
             });
         }
+
         out.freeze()
     }
 
-    /// Cancels the open calls of a stream that ends with `result`, if it is a pipeline. Returns its status.
+    /// Cancels the open calls of a pipeline stream that ends with `result`, and returns the stream's final status. If `token` is not a pipeline, returns `result` unchanged.
     pub(super) fn end_pipeline(
         &mut self,
         token: u64,
@@ -401,6 +428,7 @@ impl<B: Backend, R: Responder> Calls<B, R> {
             let piped = self.piped.remove(token).expect("it was found");
             self.end(&piped.call, CallEnd::Cancelled);
         }
+
         match pipeline.ending {
             Some(status) if pipeline.has_sent_last && !matches!(result, Err(Abort::Gone)) => {
                 Ok(status?)

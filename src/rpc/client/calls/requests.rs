@@ -11,7 +11,7 @@ use crate::rpc::client::exchange::Responder;
 use crate::service::{Envelope, Error, Input, Permit, Request};
 
 impl<B: Backend, R: Responder> Calls<B, R> {
-    /// Passes a request to the service, or has the service record its refusal.
+    /// Decodes a request and passes it to the service. If reading or decoding it failed, reports the rejection to the service and returns the error.
     pub(super) fn pass_on(
         &self,
         call: &mut Call,
@@ -25,7 +25,7 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         Ok(())
     }
 
-    /// Has the service record a refused request. That counts as an open call until it is done.
+    /// Reports a rejected request to the service, which only records it. The report counts as an open call until the service has processed it.
     fn report_refusal(&self, call: &Call, bytes: usize, error: Error) {
         let backend = &self.port.backend;
         let head = call.head(&self.remote, bytes, self.now);
@@ -41,6 +41,7 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         call.options.method.decode(message, self.budgets.txn)
     }
 
+    /// Passes a decoded request to the service. `permit` is held until the service ends the call.
     pub(super) fn submit(
         &self,
         call: &mut Call,

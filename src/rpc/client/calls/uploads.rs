@@ -1,4 +1,4 @@
-//! Reports the incomplete requests of a connection to its transport, and ends their waits in a stall.
+//! Reports the incomplete requests of a connection to HTTP/2 flow control, and admits or rejects the waiting ones at once if they stall the connection.
 
 use std::sync::atomic::Ordering;
 
@@ -12,7 +12,7 @@ use crate::service::{Error, Overload, Permit, Shape};
 const REFUSED: Error = Error::Overloaded(Overload::WaitingRequests);
 
 impl<B: Backend, R: Responder> Calls<B, R> {
-    /// Returns the state of the incomplete requests, and adds their number to that of the executor.
+    /// Returns statistics about the incomplete requests, and updates this connection's share of the executor's count.
     pub(in crate::rpc::client) fn uploads(&mut self) -> Uploads {
         self.count_requests(self.receiving.len());
         let mut uploads = Uploads {
@@ -21,7 +21,7 @@ impl<B: Backend, R: Responder> Calls<B, R> {
             ..Uploads::default()
         };
 
-        // Other streams have small messages, and a connection may have thousands of them.
+        // Among the bidirectional streams, visit only pipelines. The others have small messages, and a connection may have thousands of them.
         let pipelines = self.pipelines.keys().map(|token| &self.sending[token].streaming.requests);
         for body in self.receiving.values().map(|it| &it.body).chain(pipelines.flatten()) {
             body.add_to(&mut uploads);
@@ -29,20 +29,21 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         uploads
     }
 
-    /// Replaces this connection's part of the executor's incomplete requests.
+    /// Sets this connection's share of the executor's count of incomplete requests.
     pub(super) fn count_requests(&mut self, requests: usize) {
         let old_requests = std::mem::replace(&mut self.counted_requests, requests);
         self.port.incomplete_requests.update(|all| all - old_requests + requests);
     }
 
-    /// Returns true if requests wait for admission on this executor, and further ones would soon be refused.
+    /// Returns true if requests wait for admission on this executor, and more than an eighth of the buffer budget is used, so that new requests would soon be rejected.
     pub(in crate::rpc::client) fn is_crowded(&self) -> bool {
         let Port { request_bytes, buffer_bytes, .. } = &*self.port;
         request_bytes.is_contended() && buffer_bytes.used() > buffer_bytes.capacity() / 8
     }
 
-    /// Returns true if the socket should not be read: requests wait for admission, further ones
-    /// would soon be refused, and no call needs the client's frames to free its budget.
+    /// Returns true if the connection should stop reading its socket, so that new requests stay in the client.
+    ///
+    /// That is the case if the executor is overloaded, the large requests of this connection all wait for admission, and no open call needs frames from the client in order to finish and release its budget.
     pub(in crate::rpc::client) fn is_congested(&self) -> bool {
         let admissions = || self.receiving.values().filter_map(|it| it.body.admission.as_ref());
         admissions().next().is_some()
@@ -54,10 +55,9 @@ impl<B: Backend, R: Responder> Calls<B, R> {
                 .all(|sending| sending.call.options.method.row().shape == Shape::Watch)
     }
 
-    /// Admits the requests whose rest waits in the client, oldest first, with up to half of the
-    /// free memory. Refuses the others. A proxy can then pass on or drop what it has buffered.
+    /// Resolves a stall: admits the waiting requests whose remaining bytes are still in the client, oldest first, with up to half of the server's free memory. Rejects those that do not fit. A proxy can then forward or discard what it has buffered.
     pub(in crate::rpc::client) fn end_waits(&mut self) {
-        // Borrowed memory is resident only once its bytes have arrived.
+        // Borrowed memory shows up as resident only once its bytes have arrived, so subtract it explicitly.
         let borrowed_bytes = self.port.config.totals.borrowed_bytes.load(Ordering::Relaxed);
         let free_bytes = self.port.limits.memory_bytes.saturating_sub(resident_bytes());
         let mut room_bytes = (free_bytes / 2).saturating_sub(borrowed_bytes);
@@ -82,7 +82,7 @@ impl<B: Backend, R: Responder> Calls<B, R> {
     }
 }
 
-/// Returns the resident memory of the process. If that is unknown, no memory counts as free.
+/// Returns the resident memory of the process, or `usize::MAX` if it is unknown, so that no memory counts as free.
 fn resident_bytes() -> usize {
     let statm = std::fs::read_to_string("/proc/self/statm").unwrap_or_default();
     let pages = statm.split(' ').nth(1).and_then(|pages| pages.parse::<usize>().ok());

@@ -1,20 +1,16 @@
-//! Orders the turns of connections: round robin among clients, and first come, first served within each.
+//! Decides the order in which woken connections run: round robin among client addresses, and first come, first served among the connections of one address. Each run of a connection is a time slice.
 //!
-//! A connection is released to the executor at once while the released turns take less than a [`WINDOW`]. Otherwise
-//! its client joins one of two lanes, much as a flow does in FQ-CoDel (RFC 8290):
+//! A woken connection is released to the executor's run queue at once if the time slices already released are expected to take less than [`WINDOW`]. Otherwise its client joins one of two lanes, much as a flow does in FQ-CoDel (RFC 8290). When a client reaches the front of its lane, it gets a visit: its connections are released one by one until its quantum is used.
 //!
 //! ```text
-//!   woken after short turns ──> quiet lane ──> a short visit ──┐
-//!                                   ┌──── connections are left ┘
-//!   woken after long turns ───> busy lane ───> a visit of one quantum ──> again, if connections are left
+//!   woken after short slices ──> quiet lane ──> a short visit ──┐
+//!                                    ┌──── connections are left ┘
+//!   woken after long slices ───> busy lane ───> a visit of one quantum ──> again, if connections are left
 //! ```
 //!
-//! Visits are served in the order in which they joined their lanes, but quiet clients may pass busy ones for as long
-//! as the last busy turn took. So a quiet client waits no longer than in round robin, and usually for no busy
-//! client at all, while busy clients keep at least half of their time.
+//! Visits are served in the order in which they joined their lanes, but quiet clients may overtake busy ones for as long as the last time slice of a busy client took. So a quiet client waits no longer than in round robin, and usually for no busy client at all, while busy clients keep at least half of their time.
 //!
-//! Missing on purpose: accounts of past use. If the least use went first, a client with a hundred calls a second
-//! would wait for thousands that each make fewer.
+//! The queue deliberately keeps no account of past use. If the client with the least use went first, a client with a hundred calls per second would wait behind thousands of clients that each make fewer.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
@@ -22,35 +18,32 @@ use std::time::Duration;
 
 use slab::Slab;
 
-/// The time of the turns that may wait in the executor's run queue, where no client can pass them. It also bounds
-/// a worker's batches for the first executor, so a smaller window costs more wake-ups.
+/// The limit on the total expected duration of the time slices in the executor's run queue, where no client can overtake them. It also bounds the batches that a worker sends to the first executor, so a smaller window costs more wake-ups.
 pub(super) const WINDOW: Duration = Duration::from_micros(500);
-/// The time of a visit in the busy lane. A long turn takes about as much, so a client with many short turns gets
-/// as much time as one with a few long ones.
+/// The time for which a client in the busy lane runs before the next client. A long time slice takes about as long, so a client with many short slices gets as much time as one with a few long ones.
 pub(in crate::rpc::client) const QUANTUM: Duration = Duration::from_millis(2);
-/// The time of a visit in the quiet lane. It covers a call on each of a few connections.
+/// The time for which a client in the quiet lane runs before the next client. It is enough for one call on each of a few connections.
 pub(super) const QUIET_QUANTUM: Duration = Duration::from_micros(500);
-/// A connection whose turns take longer than this has many calls, or large ones.
+/// The longest expected time slice with which a connection puts its client in the quiet lane. Longer slices mean many calls, or large ones.
 pub(super) const SHORT_TURN: Duration = Duration::from_micros(200);
-/// The least time that is expected of a turn. It limits the released connections, whose next turns may be long.
+/// The lower bound of the expected duration of a time slice. It limits the number of connections released at once, since their next slices may be much longer than expected.
 pub(super) const MIN_TURN: Duration = Duration::from_micros(20);
-/// The factor by which one turn can raise the expected time of the next.
+/// The maximum factor by which one measured time slice can raise the expected duration of the next.
 const MAX_GROWTH: u32 = 3;
 
-/// The connections of one executor, each with a `T` that the `release` of a method gets when its turn has come.
+/// The fair queue of one executor's connections. Each connection has a `T`, in practice its task's waker. When the connection may run, the queue passes that `T` to the `release` callback of the current method.
 ///
-/// Invariant: while a connection waits, the window is full. So a released turn is still to begin, which
-/// releases the next ones.
+/// Invariant: while any connection waits, the release window is full. So at least one released time slice has yet to begin, and beginning it releases the next connections.
 pub(super) struct FairQueue<T> {
     connections: Slab<Connection<T>>,
     clients: Slab<Client>,
     client_keys: BTreeMap<IpAddr, usize>,
-    /// The visits of each [`Lane`]. A client has one visit if it has waiting connections, and none otherwise.
+    /// The queued visits of each [`Lane`]. A client has exactly one visit queued if it has waiting connections, and none otherwise.
     lanes: [VecDeque<Visit>; 2],
     last_ticket: u64,
-    /// The expected time of the turns that are released and have not begun.
+    /// The total expected duration of the time slices that are released and have not begun.
     released: Duration,
-    /// The time for which quiet clients may still pass the next busy one.
+    /// The remaining time for which quiet clients may overtake the next busy client.
     allowance: Duration,
 }
 
@@ -58,37 +51,41 @@ struct Connection<T> {
     task: T,
     client: usize,
     state: State,
-    /// The expected time of its next turn: a moving average of the last ones.
+    /// The expected duration of the connection's next time slice: a moving average of its previous ones.
     cost: Duration,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {
-    /// It has not been woken since its last turn began.
+    /// The connection has not been woken since its last time slice began.
     Idle,
+    /// The connection was woken, and waits in the fair queue.
     Waiting,
-    /// It is in the run queue, and takes this much of the window.
+    /// The connection is in the executor's run queue, and uses this much of the release window.
     Released(Duration),
 }
 
+/// One client address and its connections.
 struct Client {
     origin: IpAddr,
     connections: usize,
+    /// The keys of the client's waiting connections, in the order in which they were woken.
     waiting: VecDeque<usize>,
 }
 
+/// The queue in which a client waits: `Quiet` if its time slices are short, `Busy` if they are long or it has used up a quantum.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Lane {
     Quiet,
     Busy,
 }
 
-/// The next turns of one client.
+/// A client's place in a lane. At the front of the lane, the client's connections are released until its quantum is used.
 struct Visit {
     client: usize,
-    /// The position among the visits of both lanes.
+    /// The sequence number that orders the visits of both lanes by the time at which they joined.
     ticket: u64,
-    /// The time that is left of its quantum.
+    /// The part of the quantum that the client has not used yet.
     left: Duration,
 }
 
@@ -133,14 +130,14 @@ impl<T> FairQueue<T> {
         }
     }
 
-    /// Asks for a turn of a connection, unless one is still to begin, or the connection is gone.
+    /// Schedules a time slice for a connection. Does nothing if one is already scheduled, or the connection was removed.
     pub(super) fn wake(&mut self, key: usize, release: impl FnOnce(&T)) {
         let Some(connection) = self.connections.get_mut(key) else { return };
         if connection.state != State::Idle {
             return;
         }
         if self.released < WINDOW {
-            // No connection waits, so this one passes none.
+            // The window is not full, so no connection is waiting, and releasing this one at once is fair.
             return release(self.mark_released(key, Lane::Busy));
         }
 
@@ -153,10 +150,9 @@ impl<T> FairQueue<T> {
         }
     }
 
-    /// Returns whether a turn begins now, and releases the next ones. A connection that runs out of turn keeps its place.
+    /// Returns true if the connection may run now, and releases the next connections. A connection that is polled without having been released, for example on eviction, runs and keeps its place in the queue.
     ///
-    /// The executor looks for I/O between two turns, when the next one is released already. So a long turn lets
-    /// the quiet clients pass that were woken meanwhile, and is released again behind them.
+    /// The executor polls for I/O between two time slices, when the next one is already released. So before a long slice, this releases the quiet clients that were woken meanwhile, releases the connection again behind them, and returns false.
     pub(super) fn begin_turn(&mut self, key: usize, mut release: impl FnMut(&T)) -> bool {
         let State::Released(cost) = self.connections[key].state else { return true };
         if cost >= WINDOW && self.may_pass() {
@@ -172,10 +168,9 @@ impl<T> FairQueue<T> {
         true
     }
 
-    /// Records the time of a turn.
+    /// Updates the expected duration of a connection's time slices with a measured one.
     ///
-    /// That includes any time for which the kernel ran another thread. One such turn must not send a quiet client
-    /// to the busy lane, or let others pass it for as long, so the expected time grows in steps.
+    /// The measurement includes any time for which the kernel ran another thread. One such outlier must not move a quiet client to the busy lane, or let other clients overtake it for that long, so the growth per slice is limited.
     pub(super) fn end_turn(&mut self, key: usize, took: Duration) {
         let connection = &mut self.connections[key];
         let average = (connection.cost + took) / 2;
@@ -187,7 +182,7 @@ impl<T> FairQueue<T> {
         self.clients.len() > 1 && self.next_lane().is_some()
     }
 
-    /// Frees a part of the window, and fills the window again.
+    /// Frees `cost` of the release window, and releases waiting connections until the window is full again.
     fn make_room(&mut self, cost: Duration, mut release: impl FnMut(&T)) {
         self.released -= cost;
         while self.released < WINDOW
@@ -197,11 +192,12 @@ impl<T> FairQueue<T> {
         }
     }
 
-    /// Charges a turn to the window. Returns what is to be released.
+    /// Marks a connection as released, and charges its expected time slice to the release window. Returns its task, which the caller must pass to the `release` callback.
     fn mark_released(&mut self, key: usize, lane: Lane) -> &T {
         let connection = &mut self.connections[key];
         connection.state = State::Released(connection.cost);
         self.released += connection.cost;
+        // A busy client's slice earns quiet clients as much time to overtake, and their slices use that time up.
         self.allowance = match lane {
             Lane::Quiet => self.allowance.saturating_sub(connection.cost),
             Lane::Busy => connection.cost,
@@ -209,7 +205,7 @@ impl<T> FairQueue<T> {
         &connection.task
     }
 
-    /// Returns the lane that has the next turn, or `None` if no connection waits.
+    /// Returns the lane to serve next, or `None` if no connection waits.
     fn next_lane(&self) -> Option<Lane> {
         match self.lanes.each_ref().map(VecDeque::front) {
             [None, None] => None,
@@ -222,12 +218,12 @@ impl<T> FairQueue<T> {
         }
     }
 
-    /// Returns whether a quiet client waits, and may pass a busy one.
+    /// Returns true if a client waits in the quiet lane, and may still overtake the busy lane.
     fn may_pass(&self) -> bool {
         !self.lanes[Lane::Quiet as usize].is_empty() && !self.allowance.is_zero()
     }
 
-    /// Takes the next connection of the first visit in a lane. Returns what is to be released.
+    /// Dequeues the next connection of the first client in `lane`, and marks it as released. Returns its task, which the caller must pass to the `release` callback.
     fn pop(&mut self, lane: Lane) -> &T {
         let visits = &mut self.lanes[lane as usize];
         let visit = visits.front_mut().expect("the lane has the next turn");
@@ -237,7 +233,7 @@ impl<T> FairQueue<T> {
         let cost = self.connections[key].cost;
         visit.left = visit.left.saturating_sub(cost);
 
-        // Turns cannot be cut, so a visit ends with the one that comes closest to its quantum.
+        // A time slice cannot be preempted, so the visit ends with the slice that brings it closest to its quantum. A client that still has waiting connections then moves to the back of the busy lane.
         if waiting.is_empty() {
             visits.pop_front();
         } else if let Some(ended) = visits.pop_front_if(|visit| visit.left < cost / 2) {
@@ -246,7 +242,7 @@ impl<T> FairQueue<T> {
         self.mark_released(key, lane)
     }
 
-    /// Adds a visit to the end of a lane.
+    /// Queues a client at the back of a lane, with a full quantum.
     fn join(&mut self, lane: Lane, client: usize) {
         let left = match lane {
             Lane::Quiet => QUIET_QUANTUM,
@@ -256,9 +252,9 @@ impl<T> FairQueue<T> {
         self.lanes[lane as usize].push_back(Visit { client, ticket: self.last_ticket, left });
     }
 
-    /// Takes a waiting connection out of the order.
+    /// Removes a waiting connection from the queue, and removes its client from the lanes if no other connection of the client waits.
     ///
-    /// The searches begin at the back, because a connection that ends has often woken itself in its last turn.
+    /// The searches begin at the back, because a connection that ends has often just woken itself in its last time slice.
     fn withdraw(&mut self, client: usize, key: usize) {
         let waiting = &mut self.clients[client].waiting;
         let position = waiting.iter().rposition(|other| *other == key);

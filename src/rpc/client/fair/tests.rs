@@ -1,4 +1,4 @@
-//! Tests the order of turns on a model of an executor, and the gate on both back ends.
+//! Tests the order of the fair queue on a model of an executor, and the connection scheduler on both runtime back ends.
 
 use std::cell::RefCell;
 use std::collections::{BTreeSet, VecDeque};
@@ -19,7 +19,7 @@ const SHORT: Duration = MIN_TURN;
 const LONG: Duration = QUANTUM;
 const QUIET: u32 = u32::MAX;
 
-/// Runs the released turns in their order. Connections are named by their position in `connections`.
+/// A model of an executor, which runs the released time slices in order. Connections are identified by their index in `connections`.
 #[derive(Default)]
 struct Executor {
     queue: FairQueue<usize>,
@@ -33,7 +33,7 @@ struct Modelled {
     key: usize,
     client: u32,
     turn: Duration,
-    /// It asks for its next turn at the end of each.
+    /// True if the connection wakes itself again at the end of each time slice.
     is_busy: bool,
 }
 
@@ -42,7 +42,7 @@ fn address(client: u32) -> IpAddr {
 }
 
 impl Executor {
-    /// Adds an idle connection, whose turns are known to take this time.
+    /// Adds an idle connection, and trains the queue to expect time slices of the given duration from it.
     fn connect(&mut self, client: u32, turn: Duration) -> usize {
         let key = self.queue.insert(address(client), self.connections.len());
         (0..40).for_each(|_| self.queue.end_turn(key, turn));
@@ -67,7 +67,7 @@ impl Executor {
         self.queue.remove(self.connections[connection].key, |it| self.run_queue.push_back(*it));
     }
 
-    /// Runs the next turn, and returns its connection.
+    /// Runs the next time slice, and returns the index of its connection.
     fn step(&mut self) -> Option<usize> {
         let connection = self.run_queue.pop_front()?;
         let Modelled { key, turn, is_busy, .. } = self.connections[connection];
@@ -82,7 +82,7 @@ impl Executor {
         Some(connection)
     }
 
-    /// Wakes the connections of a quiet client at many moments. Returns the longest time until all have run.
+    /// Repeatedly wakes the connections of a quiet client. Returns the longest time that it took until all of them had run.
     fn longest_wait(&mut self, connections: usize) -> Duration {
         let quiet = Vec::from_iter((0..connections).map(|_| self.connect(QUIET, SHORT)));
         let wait = |pause: usize| {
@@ -95,7 +95,7 @@ impl Executor {
         (0..40).map(wait).max().unwrap()
     }
 
-    /// Returns the percentage of ten seconds that each of the first clients gets.
+    /// Runs the model for ten seconds, and returns the percentage of that time that each of the first `CLIENTS` clients got.
     fn shares<const CLIENTS: usize>(&mut self) -> [u32; CLIENTS] {
         let mut used = [Duration::ZERO; CLIENTS];
         while self.now < Duration::from_secs(10) {
@@ -152,7 +152,7 @@ fn among_a_thousand_clients_a_quiet_one_waits_for_one_turn_of_each() {
         (0..1000).for_each(|client| executor.saturate(client, 1, SHORT));
         assert!(executor.longest_wait(connections) <= 1000 * SHORT);
 
-        // One turn of this client may be released already, and it has one visit in each round.
+        // The bound allows for this busy client: one of its time slices may be released already, and it gets one quantum per round.
         executor.saturate(1000, 24, LONG);
         assert!(executor.longest_wait(connections) <= 1000 * SHORT + 2 * LONG);
     }

@@ -1,4 +1,4 @@
-//! Splits a request body into messages, and decompresses them.
+//! Splits the body of a gRPC request into messages, and decompresses them.
 
 use std::io::Read;
 
@@ -8,12 +8,12 @@ use flate2::bufread::MultiGzDecoder;
 use super::framing::{Announced, Assembler, FramingError, PREFIX_BYTES};
 use crate::service::{Error, Method, Mode, Shape, TxnLimits};
 
-/// The most bytes to which gzip expands one.
+/// The maximum factor by which gzip data can expand when it is decompressed.
 const MAX_INFLATION: usize = 1032;
-/// Preparing to decompress a message takes about as long as decompressing this many bytes.
+/// The minimum work charged for a compressed message. Setting up the decompressor takes about as long as decompressing this many bytes.
 const INFLATION_START_BYTES: usize = 16 << 10;
 
-/// See [`Decoder`](crate::rpc::client::codec::Decoder), which describes the methods.
+/// The request decoder for gRPC. [`Decoder`](crate::rpc::client::codec::Decoder) documents the methods.
 pub(in crate::rpc::client) struct GrpcDecoder {
     method: Method,
     limits: TxnLimits,
@@ -38,6 +38,7 @@ impl GrpcDecoder {
         let needed = self.framed_bytes();
         let is_only = self.method.row().shape != Shape::Duplex;
         let max_bytes = self.limits.message_bytes();
+
         let fault = match self.next {
             Some(next) if next.bytes > max_bytes => {
                 return Err(Error::MessageTooLarge(next.bytes, max_bytes));
@@ -67,7 +68,9 @@ impl GrpcDecoder {
     }
 
     pub(in crate::rpc::client) fn reserve(&mut self) {
-        self.next.into_iter().for_each(|next| self.assembler.reserve(next.bytes));
+        if let Some(prefix) = self.next {
+            self.assembler.reserve(prefix.bytes);
+        }
     }
 
     pub(in crate::rpc::client) fn missing_bytes(&self) -> usize {
@@ -89,6 +92,7 @@ impl GrpcDecoder {
         else {
             return Ok(message);
         };
+
         let max_bytes = if self.is_renewal() { small_bytes } else { self.limits.message_bytes() };
         let mut message = Vec::new();
         let result =
@@ -101,12 +105,12 @@ impl GrpcDecoder {
         Ok(Some(message.into_boxed_slice().into()))
     }
 
-    /// Returns the size of the next message with its prefix, or the greatest size if that is unknown.
+    /// Returns the size of the next message including its prefix, or `usize::MAX` if the prefix has not arrived yet.
     fn framed_bytes(&self) -> usize {
         self.next.map_or(usize::MAX, |next| PREFIX_BYTES + next.bytes)
     }
 
-    /// Renewals of leases are small, and must not wait for large requests.
+    /// Returns true if the call renews leases. Renewals are small and must not wait behind large requests, so a compressed one is not assumed to expand to the maximum size.
     fn is_renewal(&self) -> bool {
         self.method.row().mode == Mode::Renew
     }

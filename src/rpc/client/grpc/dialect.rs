@@ -1,10 +1,9 @@
 //! Decides how closely the frames and trailers of a response follow etcd's.
 //!
-//! gRPC allows any framing and further trailers. Clients that have their own gRPC, such as Erlang's
-//! `eetcd`, rely on what etcd sends. The user agent tells them from gRPC's libraries:
+//! gRPC allows any framing and additional trailers. But clients that implement gRPC themselves, such as Erlang's `eetcd`, rely on exactly what etcd sends. The user agent distinguishes them from the standard gRPC libraries:
 //!
 //! ```text
-//!             grpc-message in a success   a frame for each message   details after the head
+//!             grpc-message on success     one frame per message   error details after headers
 //!  Native                -                           -                        yes
 //!  Tonic                yes                          -                        yes
 //!  Library              yes                         yes                       yes
@@ -13,15 +12,16 @@
 
 use crate::service::{Api, Quirk, Source};
 
+/// The style of frames and trailers that a client gets, chosen by its API and its user agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::rpc::client) enum Dialect {
     /// mökv's own API.
     Native,
-    /// etcd's API for Rust's gRPC. Its `h2` ends the connection if many small frames are unread.
+    /// etcd's API, called with tonic. Messages may share frames, because its `h2` closes the connection if many small frames are unread.
     Tonic,
-    /// etcd's API for another library of gRPC.
+    /// etcd's API, called with another standard gRPC library.
     Library,
-    /// etcd's API for any other client.
+    /// etcd's API, called by any other client. It gets exactly the frames and trailers that etcd sends.
     Strict,
 }
 

@@ -17,7 +17,7 @@ use crate::service;
 /// The length of the prefix of each message.
 pub(in crate::rpc::client) const PREFIX_BYTES: usize = 5;
 
-/// The prefix of a message.
+/// The parsed 5-byte prefix of a gRPC message: its length and its compressed flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::rpc::client) struct Announced {
     pub(in crate::rpc::client) bytes: usize,
@@ -53,7 +53,7 @@ impl From<FramingError> for service::Error {
 /// Collects the bytes of a body and splits them into messages.
 #[derive(Debug, Default)]
 pub(in crate::rpc::client) struct Assembler {
-    /// The latest DATA frame, if no older bytes are left. Empty unless `partial` is empty.
+    /// The unread part of the latest DATA frame, kept without a copy. Always empty if `partial` has bytes.
     fresh: Bytes,
     /// The start of a message that spans several DATA frames.
     partial: BytesMut,
@@ -70,14 +70,13 @@ impl Assembler {
         self.partial.extend_from_slice(&data);
     }
 
-    /// Copies the buffered bytes, because the rest of the message may come late. They may share a much
-    /// larger buffer. Returns their number.
+    /// Copies the buffered bytes into the assembler's own buffer, and returns their number. A DATA frame may share a much larger buffer, which would otherwise stay allocated until the rest of the message arrives.
     pub(in crate::rpc::client) fn keep(&mut self) -> usize {
         self.partial.extend_from_slice(&std::mem::take(&mut self.fresh));
         self.partial.len()
     }
 
-    /// Allocates the buffer of an incomplete message once, in its final size.
+    /// Allocates the buffer for the whole of an incomplete message at once, so that it does not grow in steps.
     pub(in crate::rpc::client) fn reserve(&mut self, message_bytes: usize) {
         let framed_bytes = PREFIX_BYTES + message_bytes;
         if self.buffered_bytes() < framed_bytes {
@@ -99,14 +98,14 @@ impl Assembler {
             false => self.partial.split_to(PREFIX_BYTES + length).freeze(),
         };
         if self.partial.is_empty() {
-            // Its buffer may be as large as the largest message.
+            // Drop the empty buffer, because its capacity may be as large as the largest message.
             self.partial = BytesMut::new();
         }
         message.advance(PREFIX_BYTES);
         Ok(Some(message))
     }
 
-    /// Returns the next message, which has this length, if it is complete.
+    /// Returns the next message without removing it, or `None` if it is incomplete. `message_bytes` is the length from its prefix.
     pub(in crate::rpc::client) fn peek(&self, message_bytes: usize) -> Option<&[u8]> {
         self.buffered().get(PREFIX_BYTES..PREFIX_BYTES + message_bytes)
     }
@@ -115,13 +114,13 @@ impl Assembler {
         if self.partial.is_empty() { &self.fresh } else { &self.partial }
     }
 
-    /// Returns the number of buffered bytes that belong to no complete message yet.
+    /// Returns the number of buffered bytes that have not been returned as a message yet.
     #[must_use]
     pub(in crate::rpc::client) fn buffered_bytes(&self) -> usize {
         self.fresh.len() + self.partial.len()
     }
 
-    /// Returns the current prefix, or `None` if the prefix is incomplete.
+    /// Parses the prefix of the next message without removing it. Returns `None` if the prefix is incomplete.
     pub(in crate::rpc::client) fn announced(&self) -> Result<Option<Announced>, FramingError> {
         let mut bytes = self.buffered();
         if bytes.len() < PREFIX_BYTES {
@@ -152,7 +151,7 @@ pub(in crate::rpc::client) fn framed_bytes(bytes: &[u8]) -> usize {
     PREFIX_BYTES + (&bytes[1..PREFIX_BYTES]).get_u32() as usize
 }
 
-/// Appends what `put` writes as one message, unless that is nothing.
+/// Appends the bytes that `put` writes as one gRPC message, with its prefix. Appends nothing if `put` writes nothing.
 pub(in crate::rpc::client) fn put_unless_empty(
     out: &mut BytesMut,
     put: impl FnOnce(&mut BytesMut),

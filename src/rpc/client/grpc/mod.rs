@@ -1,7 +1,6 @@
 //! The codec of [gRPC over HTTP/2](https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md).
 //!
-//! A call is a stream of HTTP/2. Its request is HEADERS and DATA. Its response is HEADERS, DATA and
-//! trailing HEADERS with the status.
+//! A call is one HTTP/2 stream. Its request consists of HEADERS and DATA frames. Its response consists of HEADERS, DATA, and trailing HEADERS with the status.
 
 mod decoder;
 mod dialect;

@@ -26,7 +26,7 @@ use crate::service::{Api, Code, Status};
 /// The domain of every `ErrorInfo` of this server.
 const ERROR_DOMAIN: &str = "mokv";
 
-/// Lists the supported encodings for a client that used another one.
+/// The header that lists the supported encodings, sent to a client that used an unsupported one.
 const GRPC_ACCEPT_ENCODING: HeaderName = HeaderName::from_static("grpc-accept-encoding");
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 const GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
@@ -38,11 +38,10 @@ const NO_MESSAGE: HeaderValue = HeaderValue::from_static("");
 
 static BASE64: LazyLock<Simd> = LazyLock::new(|| Simd::standard(NO_PAD));
 
-/// The longest message that is sent, in bytes before percent-encoding. A message may quote client
-/// input, and the trailers must fit the client's header list limit (8 KiB is common).
+/// The maximum length of a status message, in bytes before percent-encoding. A message may quote client input, and the trailers must fit the client's header list limit (8 KiB is common).
 const MAX_STATUS_MESSAGE_BYTES: usize = 1 << 10;
 
-/// Returns the head of a response.
+/// Returns the initial headers of a gRPC response.
 pub(in crate::rpc::client) fn head() -> Response<()> {
     let mut head = Response::new(());
     *head.headers_mut() = HeaderMap::with_capacity(1);
@@ -50,7 +49,7 @@ pub(in crate::rpc::client) fn head() -> Response<()> {
     head
 }
 
-/// Returns the trailers of a success. Those of etcd have an empty message, which `eetcd` expects.
+/// Returns the trailers of a successful call. In etcd's API they include an empty `grpc-message`, because etcd sends one and Erlang's `eetcd` expects it.
 pub(in crate::rpc::client) fn success(api: Api) -> HeaderMap {
     let mut trailers = HeaderMap::with_capacity(2);
     trailers.insert(GRPC_STATUS, STATUS_OK);
@@ -60,7 +59,7 @@ pub(in crate::rpc::client) fn success(api: Api) -> HeaderMap {
     trailers
 }
 
-/// Returns the trailers that follow a head.
+/// Returns the trailers of a response whose headers were already sent. They report `failure`, or success if that is `None`.
 pub(in crate::rpc::client) fn trailers(failure: Option<&Status>, dialect: Dialect) -> HeaderMap {
     let Some(status) = failure else {
         return success(if dialect == Dialect::Native { Api::Native } else { Api::Etcd });
@@ -74,7 +73,7 @@ pub(in crate::rpc::client) fn trailers(failure: Option<&Status>, dialect: Dialec
     trailers
 }
 
-/// Returns a failure that is a single HEADERS frame ("Trailers-Only").
+/// Returns an error response that consists of a single HEADERS frame ("Trailers-Only").
 pub(in crate::rpc::client) fn failure(status: &Status) -> Response<Bytes> {
     let mut response = head().map(|()| Bytes::new());
     put_status(status, response.headers_mut());
@@ -86,7 +85,7 @@ pub(in crate::rpc::client) fn failure(status: &Status) -> Response<Bytes> {
     response
 }
 
-/// Adds the header fields of a failure.
+/// Adds the status code, the message and the details of an error to `trailers`.
 fn put_status(status: &Status, trailers: &mut HeaderMap) {
     let message = shortened(&status.message);
     trailers.insert(GRPC_STATUS, HeaderValue::from(status.code as u16));
@@ -99,7 +98,7 @@ fn header_value(text: String) -> HeaderValue {
     HeaderValue::try_from(text).expect("percent-encoding and base64 give printable ASCII only")
 }
 
-/// Returns a failure as a message.
+/// Converts an error status to a `google.rpc.Status`, with an `ErrorInfo` and, if it has a retry delay, a `RetryInfo`.
 pub(in crate::rpc::client) fn details(status: &Status) -> rpc::Status {
     let mut metadata: BTreeMap<String, String> =
         status.metadata.iter().map(|(key, value)| ((*key).to_owned(), value.clone())).collect();
@@ -109,6 +108,7 @@ pub(in crate::rpc::client) fn details(status: &Status) -> rpc::Status {
         domain: ERROR_DOMAIN.to_owned(),
         metadata,
     };
+
     let mut details = vec![packed("google.rpc.ErrorInfo", &info)];
     if let Some(retry_after_ms) = status.retry_after_ms {
         let retry_delay = Some(Duration {
@@ -117,6 +117,7 @@ pub(in crate::rpc::client) fn details(status: &Status) -> rpc::Status {
         });
         details.push(packed("google.rpc.RetryInfo", &rpc::RetryInfo { retry_delay }));
     }
+
     rpc::Status {
         code: status.code as i32,
         message: shortened(&status.message).to_owned(),

@@ -1,25 +1,23 @@
-//! Replaces each `#` in the target of a request by `?`, before hyper reads it.
+//! Replaces each `#` in the target of an HTTP/1 request by `?`, before hyper parses it.
 //!
-//! A target has no fragment (RFC 9112, section 3.2), but hyper drops one in silence. `/kv/c#` would
-//! write the key `c`. A query that is empty or has a `?` is refused there, and harmless on the other
-//! routes. Below `/kv/`, the next character is replaced too, or `/kv/c#prefix` would be a list.
+//! A request target must not have a fragment (RFC 9112, section 3.2), but hyper silently drops one, so `/kv/c#` would write the key `c`. After the replacement, the query is empty or contains a `?`, which `/kv/` rejects and which is harmless on the other routes. Below `/kv/`, the character after the `#` is replaced too, because `/kv/c#prefix` would otherwise become the valid list request `/kv/c?prefix`.
 //!
-//! To find the request lines, the filter follows the bodies (sections 6 and 7.1). It checks nothing,
-//! because hyper ends the connection after any invalid framing. hyper also bounds the length of a line.
+//! To find the request lines, the filter tracks the length of each body (sections 6 and 7.1). It validates nothing, because hyper closes the connection after any invalid framing. hyper also bounds the length of a line.
 
 use crate::rpc::client::raw;
 
-/// The position in the requests of one connection.
+/// A minimal HTTP/1 parser that finds the request lines in the bytes of one connection, and rewrites their targets.
 #[derive(Debug, Default)]
 pub(super) struct TargetFilter {
-    /// The bytes of a body that precede the next line.
+    /// The number of body bytes to skip before the next line.
     body_bytes: u64,
+    /// The kind of the line that is being received.
     expected: Line,
-    /// The received part of that line.
+    /// The bytes of the current line received so far.
     line: Vec<u8>,
-    /// That line is a request for a key.
+    /// True if the current line is a request line that contains `/kv/`.
     has_key: bool,
-    /// Its last byte was a `#`.
+    /// True if the previous byte of the request line was a `#`.
     is_after_sign: bool,
 }
 
@@ -27,11 +25,11 @@ pub(super) struct TargetFilter {
 enum Line {
     #[default]
     Request,
-    /// A header, or the end of a head without a transfer coding.
+    /// A header line, or the empty line after the headers, in a request without `Transfer-Encoding` so far.
     Header {
         content_bytes: u64,
     },
-    /// A header, or the end of a head with a transfer coding.
+    /// A header line, or the empty line after the headers, in a request with `Transfer-Encoding`.
     ChunkedHeader,
     ChunkSize,
     Trailer,
@@ -71,6 +69,7 @@ impl TargetFilter {
         self.has_key |= self.line.ends_with(raw::PREFIX.as_bytes());
     }
 
+    /// Determines the kind of the next line, and the body bytes before it, from the line that has just ended.
     fn end_line(&mut self) {
         let line = self.line.trim_ascii();
         self.expected = match self.expected {
@@ -89,13 +88,14 @@ impl TargetFilter {
             Line::ChunkSize => match number(line, 16) {
                 0 => Line::Trailer,
                 chunk_bytes => {
-                    // CRLF follows the data.
+                    // Skip the chunk's data and the CRLF after it.
                     self.body_bytes = chunk_bytes.saturating_add(2);
                     Line::ChunkSize
                 }
             },
             Line::ChunkedHeader | Line::Trailer => self.expected,
         };
+
         self.line.clear();
         self.has_key = false;
     }

@@ -1,47 +1,47 @@
-//! Rewrites two header fields of a request, in their encoding of HPACK (RFC 7541, section 6).
+//! Rewrites two header fields of HTTP/2 requests before `h2` parses them, directly in their HPACK encoding (RFC 7541, section 6).
 //!
 //! **`:authority` is removed.** `h2` resets each stream whose authority is not a single host, and has
 //! no setting for it. gRPC's C core sends a list such as `10.0.0.1:8400,10.0.0.2:8400`, etcd's Go
 //! client 3.5.0 sends `#initially=[http://10.0.0.1:8400]`, and grpc-go sends an empty one for a target
 //! without a path. This server ignores the authority.
 //!
-//! **A `:path` below `/kv/` with a `#` becomes [`REFUSED_PATH`].** `h2` would cut the key there.
+//! **A `:path` below `/kv/` that contains a `#` is replaced by [`REFUSED_PATH`].** `h2` would truncate the key at the `#`, and the request would affect the wrong key.
 //!
-//! The dynamic table of `h2` thus lacks the authorities of the client's, and indexes are renumbered:
+//! The dynamic table of `h2` thus lacks the `:authority` entries that the client's table has, so the filter renumbers the indexes:
 //!
 //! ```text
 //!  client   62 te   63 :authority   64 :path   65 :authority   66 token
 //!  h2       62 te                   63 :path                   64 token
 //! ```
 //!
-//! No entry grows, so `h2` evicts none that the client still has. The filter need not know sizes.
+//! No rewritten entry is larger than the original, so `h2` never evicts an entry that the client's table still has. The filter therefore need not track entry sizes.
 
 use crate::rpc::client::raw;
 
-/// The indexes of the static table.
+/// Indexes in HPACK's static table (RFC 7541, appendix A), and the first index after that table.
 const AUTHORITY: usize = 1;
 const ROOT_PATH: usize = 4;
 const INDEX_PATH: usize = 5;
 const FIRST_DYNAMIC: usize = 62;
 
-/// The names in the Huffman code. A string has only one valid encoding.
+/// The Huffman encodings of `:authority` and `:path`. A string has only one valid encoding, so names can be compared without decoding them.
 const CODED_AUTHORITY: &[u8] = b"\xb8\x3b\x53\x39\xec\x32\x7d\x7f";
 const CODED_PATH: &[u8] = b"\xb9\x58\xd3\x3f";
 
-/// An empty query is refused, with advice that also covers `#`. No path that this replaces is shorter.
+/// The replacement for a key path that contains a `#`. Its empty query makes the request fail, with a message that also explains `#`. It is no longer than any path that it replaces, so no HPACK table entry grows.
 const REFUSED_PATH: &[u8] = b"/kv/?";
 
-/// The number of Huffman codes of each length in bits (RFC 7541, appendix B). The code is canonical,
-/// so these numbers tell where a symbol ends.
+/// The number of Huffman codes of each length in bits (RFC 7541, appendix B). The code is canonical, so these counts are enough to find where each symbol ends.
 const CODES_BY_LENGTH: [u32; 31] = [
     0, 0, 0, 0, 0, 10, 26, 32, 6, 0, 5, 3, 2, 6, 2, 3, 0, 0, 0, 3, 8, 13, 26, 29, 12, 4, 15, 19,
     29, 0, 4,
 ];
-/// The code of `#`, and its length in bits.
+/// The Huffman code of `#`, and its length in bits.
 const NUMBER_SIGN: (u32, usize) = (0xffa, 12);
 
-/// The names in the client's dynamic table. Bit 0 is the newest entry. The table has 4,096 bytes and
-/// an entry at least 32, so the bits cover all entries.
+/// Rewrites header blocks, and tracks which entries of the client's dynamic table are an `:authority` or a `:path`.
+///
+/// Both fields are bit sets in which bit 0 is the newest entry. The table has 4,096 bytes and an entry takes at least 32, so 128 bits cover all entries.
 #[derive(Debug, Default)]
 pub(super) struct FieldFilter {
     authorities: u128,
@@ -55,7 +55,7 @@ enum FieldName {
     Other,
 }
 
-/// A string literal.
+/// An HPACK string literal, still in its encoding.
 #[derive(Clone, Copy)]
 enum Text<'a> {
     Plain(&'a [u8]),
@@ -67,23 +67,23 @@ impl FieldFilter {
     pub(super) fn rewrite(&mut self, mut block: &[u8], out: &mut Vec<u8>) -> Option<()> {
         while let Some(&first) = block.first() {
             match first {
-                // A field of a table.
+                // An indexed field: name and value are both in the static or the dynamic table.
                 0x80.. => {
                     let (name, index) = self.look_up(take_integer(&mut block, 0x7f)?)?;
                     if name != FieldName::Authority {
                         put_integer(first, 0x7f, index, out);
                     }
                 }
-                // A literal that enters the dynamic table.
+                // A literal field that is added to the dynamic table.
                 0x40..0x80 => {
                     let name = self.rewrite_literal(&mut block, 0x3f, out)?;
                     self.authorities =
                         self.authorities << 1 | u128::from(name == FieldName::Authority);
                     self.paths = self.paths << 1 | u128::from(name == FieldName::Path);
                 }
-                // A new size of the dynamic table.
+                // A dynamic table size update.
                 0x20..0x40 => put_integer(first, 0x1f, take_integer(&mut block, 0x1f)?, out),
-                // A literal that enters no table.
+                // A literal field that is not added to the dynamic table.
                 ..0x20 => {
                     self.rewrite_literal(&mut block, 0x0f, out)?;
                 }
@@ -92,7 +92,7 @@ impl FieldFilter {
         Some(())
     }
 
-    /// Rewrites the first field of `block`, whose first byte has the index of its name in `mask`.
+    /// Consumes the literal field at the start of `block`, appends its rewritten form to `out`, and returns its name. `mask` selects the bits of the first byte that hold the index of the name.
     fn rewrite_literal(&self, block: &mut &[u8], mask: u8, out: &mut Vec<u8>) -> Option<FieldName> {
         let first = block[0];
         let (mut name, index) = self.look_up(take_integer(block, mask)?)?;
@@ -118,7 +118,7 @@ impl FieldFilter {
         Some(name)
     }
 
-    /// Returns the name at an index of the client, and the index of that entry in `h2`.
+    /// Returns the name of the entry at `index` in the client's tables, and the index that the same entry has in the tables of `h2`.
     fn look_up(&self, index: usize) -> Option<(FieldName, usize)> {
         let age = match index {
             AUTHORITY => return Some((FieldName::Authority, index)),
@@ -135,6 +135,7 @@ impl FieldFilter {
         } else {
             FieldName::Other
         };
+
         let removed_since = (self.authorities & (entry - 1)).count_ones();
         Some((name, index - removed_since as usize))
     }
@@ -152,18 +153,19 @@ impl Text<'_> {
     fn is_key_with_fragment(self) -> bool {
         match self {
             Text::Plain(path) => path.starts_with(raw::PREFIX.as_bytes()) && path.contains(&b'#'),
-            // These 26 bits are `/kv/`.
+            // The pattern matches the 26 bits that encode `/kv/` in the Huffman code.
             Text::Huffman(path @ [0x63, 0xaf, 0x76, ..0x40, ..]) => has_number_sign(path),
             Text::Huffman(_) => false,
         }
     }
 }
 
+/// Returns true if a Huffman-coded string contains a `#`.
 fn has_number_sign(coded: &[u8]) -> bool {
     let bits = coded.iter().flat_map(|byte| (0..8).rev().map(move |shift| byte >> shift & 1));
     let mut code = 0;
     let mut length = 0;
-    // The codes of the current length are below this number. Greater ones are longer.
+    // A code of the current length is complete if it is below `end`. Otherwise it is the prefix of a longer code.
     let mut end = 0;
 
     for bit in bits {
@@ -182,8 +184,7 @@ fn has_number_sign(coded: &[u8]) -> bool {
     false
 }
 
-/// Takes an integer that begins in the bits `mask` of its first byte. Like `h2`, refuses one of more
-/// than five bytes.
+/// Consumes an HPACK integer whose prefix is in the bits `mask` of the first byte. Like `h2`, rejects an integer of more than five bytes.
 fn take_integer(block: &mut &[u8], mask: u8) -> Option<usize> {
     let mut value = usize::from(block.split_off_first()? & mask);
     if value < usize::from(mask) {
@@ -200,7 +201,7 @@ fn take_integer(block: &mut &[u8], mask: u8) -> Option<usize> {
     None
 }
 
-/// Appends an integer. Its first byte keeps the bits of `first` outside `mask`.
+/// Appends `value` as an HPACK integer whose prefix is in the bits `mask`. The other bits of the first byte are copied from `first`.
 fn put_integer(first: u8, mask: u8, value: usize, out: &mut Vec<u8>) {
     let Some(mut rest) = value.checked_sub(usize::from(mask)) else {
         return out.push(first & !mask | value as u8);
@@ -236,7 +237,7 @@ mod tests {
 
     #[test]
     fn indexes_skip_the_removed_entries() {
-        // From 62 on, the client's table has `b`, an authority, `a`, and another authority.
+        // From index 62 on, the client's table has `b`, an authority, `a`, and another authority.
         let entries = b"\x41\x00\x40\x01a\x00\x7f\x00\x01,\x40\x01b\x00";
         let kept = b"\x40\x01a\x00\x40\x01b\x00";
         for (sent, expected) in [

@@ -1,32 +1,32 @@
-//! Finds the HTTP/2 frames in the bytes that `h2` reads or writes.
+//! Splits the bytes that `h2` reads or writes into HTTP/2 frame headers and payloads, however the bytes arrive.
 
 use bytes::BufMut;
 
 /// The length of the connection preface, which precedes the first frame of a client.
 const PREFACE_BYTES: usize = 24;
 const HEAD_BYTES: usize = 9;
-/// The largest payload that every endpoint accepts, and the largest that this server does.
+/// The largest frame payload that every HTTP/2 endpoint must accept. This server accepts no larger one.
 pub(super) const MAX_PAYLOAD_BYTES: usize = 16 << 10;
 
 pub(super) const DATA: u8 = 0;
-/// The kind of the frame that begins a call.
+/// The type of the frame that opens a stream, and so begins a call.
 pub(super) const HEADERS: u8 = 1;
 pub(super) const RST_STREAM: u8 = 3;
 pub(super) const SETTINGS: u8 = 4;
 pub(super) const WINDOW_UPDATE: u8 = 8;
-/// The kind of the frames that continue a call's header fields.
+/// The type of the frames that continue a header block after HEADERS.
 pub(super) const CONTINUATION: u8 = 9;
 
-/// The flags. The first is of SETTINGS, and the others are of DATA and of header fields.
+/// Frame flags. `ACK` applies to SETTINGS, and the others to DATA, HEADERS or CONTINUATION.
 pub(super) const ACK: u8 = 0x1;
 pub(super) const END_STREAM: u8 = 0x1;
 pub(super) const END_HEADERS: u8 = 0x4;
 pub(super) const PADDED: u8 = 0x8;
 
-/// The position in a stream of frames. The default is the start of a server's stream.
+/// An incremental parser of HTTP/2 frames. The default parses the bytes that a server sends, which have no preface.
 #[derive(Debug, Default)]
 pub(super) struct Frames {
-    /// The received part of the next frame's head.
+    /// The bytes of the next frame header received so far.
     head: [u8; HEAD_BYTES],
     head_bytes: usize,
     /// The bytes left of the preface or of the current frame's payload.
@@ -42,22 +42,22 @@ pub(super) struct FrameHead {
     pub(super) stream: u32,
 }
 
-/// The next part of the bytes.
+/// One item that the frame parser returns: a frame header, or a part of a payload.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum FramePart<'a> {
-    /// The head of a frame is complete.
+    /// A complete frame header.
     Head(FrameHead),
-    /// Some of the payload.
+    /// The next bytes of the current frame's payload.
     Payload(&'a [u8]),
 }
 
 impl Frames {
-    /// Returns the position at the start of a client's stream. Its preface counts as a payload.
+    /// Returns a parser for the bytes that a client sends. It returns the connection preface as if that were a payload.
     pub(super) fn of_client() -> Frames {
         Frames { payload_bytes: PREFACE_BYTES, ..Frames::default() }
     }
 
-    /// Takes the next part from `bytes`, or returns `None` if they end within a head.
+    /// Consumes the next frame header or payload part from `bytes`. Returns `None` if more bytes are needed.
     #[inline]
     pub(super) fn next<'a>(&mut self, bytes: &mut &'a [u8]) -> Option<FramePart<'a>> {
         if self.payload_bytes > 0 {
@@ -74,7 +74,7 @@ impl Frames {
         Some(FramePart::Head(FrameHead { len: self.payload_bytes, kind, flags, stream }))
     }
 
-    /// Returns true if the last part has completed its frame.
+    /// Returns true if no payload bytes of the current frame are outstanding.
     pub(super) fn is_complete(&self) -> bool {
         self.payload_bytes == 0
     }

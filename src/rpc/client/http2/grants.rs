@@ -1,16 +1,15 @@
-//! Writes the frames that give each stream its own window.
+//! Writes the WINDOW_UPDATE frames of streams in place of `h2`, so that each stream can have its own flow-control window.
 //!
-//! `h2` has one window size for all streams, and grants only bytes that have arrived. So it is told
-//! that each stream has [`H2_WINDOW_BYTES`], and its frames are corrected on their way to the socket:
+//! `h2` has one window size for all streams, and returns window only for bytes that have arrived. So it is configured with a stream window of [`H2_WINDOW_BYTES`], and its frames are corrected on their way to the socket:
 //!
 //! ```text
-//!  h2   SETTINGS ------------------- the true first window ----> cork
+//!  h2   SETTINGS ------------------- with the real initial window --> send buffer
 //!       WINDOW_UPDATE of a stream -- dropped
-//!       any other frame ---------------------------------------> cork
-//!  grants ------------------------- between two frames --------> cork
+//!       any other frame --------------------------------------------> send buffer
+//!  our own WINDOW_UPDATE ----------- between two frames of h2 ------> send buffer
 //! ```
 //!
-//! The answers to DATA that `h2` does not get take the same way as the grants.
+//! The responses to DATA frames that are dropped before `h2` reads them are inserted in the same way.
 
 use bytes::{BufMut, BytesMut};
 use h2::Reason;
@@ -22,27 +21,26 @@ use super::frames::{
 
 /// The stream window that `h2` assumes. It exceeds any connection window, so `h2` never enforces it.
 pub(super) const H2_WINDOW_BYTES: u32 = 1 << 30;
-/// The most grants that wait for the client's acknowledgement. Further ones are sent without it.
+/// The maximum number of frames held back until the client acknowledges the server's first SETTINGS. Beyond that, they are sent anyway, which bounds the queue.
 const MAX_HELD_GRANTS: usize = 1024;
-/// The size of one setting, and the identifier of SETTINGS_INITIAL_WINDOW_SIZE.
+/// The size of one entry of a SETTINGS frame, and the identifier of SETTINGS_INITIAL_WINDOW_SIZE.
 const SETTING_BYTES: usize = 6;
 const INITIAL_WINDOW_SIZE: [u8; 2] = [0, 4];
 
+/// Queues the server's own WINDOW_UPDATE frames, and corrects the flow-control frames that `h2` writes.
 #[derive(Default)]
 pub(super) struct Grants {
-    /// The first window of a stream, for the next SETTINGS.
+    /// The initial stream window to announce in the next SETTINGS frame, in place of the value of `h2`.
     pub(super) stream_bytes: u32,
-    /// The kind, the stream and the payload of each frame that is not written. While the cork is full, the socket
-    /// is not read, so few are added.
+    /// The type, stream id and payload of each frame that waits to be written. The queue stays short, because reading from the socket pauses while the send buffer is full.
     queued: Vec<(u8, u32, u32)>,
-    /// The client has acknowledged the first SETTINGS. Until then, `h2` enforces the protocol's
-    /// default window, and OkHttp would exceed that with a grant.
+    /// True once the client has acknowledged the first SETTINGS. Until then, `h2` enforces the protocol's default window, and OkHttp would exceed that if it received a WINDOW_UPDATE.
     is_acknowledged: bool,
-    /// The stream of the client's current frame, if its next byte is the length of its padding.
+    /// The stream of the client's current frame, if that is a padded DATA frame whose next byte is the padding length.
     padded_stream: Option<u32>,
-    /// The current frame of `h2`.
+    /// The header of the frame that `h2` is currently writing.
     head: FrameHead,
-    /// Its payload so far, if it is SETTINGS.
+    /// The payload so far of the SETTINGS frame that `h2` is currently writing, if any.
     settings: Vec<u8>,
 }
 
@@ -53,8 +51,7 @@ impl Grants {
         self.queued.push((WINDOW_UPDATE, stream, bytes));
     }
 
-    /// Answers a dropped DATA frame of a closed stream. `h2` has not counted its bytes, so it would never return them
-    /// to the connection's window.
+    /// Responds to a DATA frame on a closed stream that was dropped before `h2` read it: resets the stream, and returns the frame's bytes to the connection window. `h2` never saw those bytes, so it would never return them.
     pub(super) fn refuse_data(&mut self, FrameHead { len, stream, .. }: FrameHead) {
         self.queued.push((RST_STREAM, stream, Reason::STREAM_CLOSED.into()));
         if len > 0 {
@@ -62,12 +59,12 @@ impl Grants {
         }
     }
 
-    /// Drops the queued grants of a stream. nginx takes a frame after the end of a response for an error.
+    /// Discards the queued WINDOW_UPDATE frames of a stream. nginx treats a frame after the end of a response as an error.
     pub(super) fn withdraw(&mut self, stream: u32) {
         self.queued.retain(|(kind, queued, _)| (*kind, *queued) != (WINDOW_UPDATE, stream));
     }
 
-    /// Notes the next part of the client's frames.
+    /// Inspects the next part of the client's frames, to detect the acknowledgement of SETTINGS and to return the window that padding uses.
     #[inline]
     pub(super) fn inspect(&mut self, part: &FramePart<'_>) {
         match *part {
@@ -76,7 +73,7 @@ impl Grants {
                 let is_padded = kind == DATA && flags & (PADDED | END_STREAM) == PADDED;
                 self.padded_stream = (is_padded && stream != 0).then_some(stream);
             }
-            // Padding and its length take window, but no reader of the stream sees or releases them.
+            // Padding and its length byte use up window, but the reader of the stream never sees or releases them. So return that window here.
             FramePart::Payload(payload) => {
                 if let Some(stream) = self.padded_stream.take() {
                     self.grant(stream, 1 + u32::from(payload[0]));
@@ -85,7 +82,7 @@ impl Grants {
         }
     }
 
-    /// Takes the next part of the frames of `h2`. Returns false if the caller must append it to the cork.
+    /// Processes the next part of the frames that `h2` writes. Returns true if the part was dropped or rewritten here, and false if the caller must append it to the send buffer.
     #[inline]
     pub(super) fn intercept(&mut self, part: &FramePart<'_>, cork: &mut BytesMut) -> bool {
         if let FramePart::Head(head) = *part {
@@ -103,14 +100,14 @@ impl Grants {
         }
     }
 
-    /// Appends the queued grants to the cork, which must end with a whole frame.
+    /// Appends the queued frames to the send buffer, unless they must still be held back. The buffer must end at a frame boundary.
     #[inline]
     pub(super) fn write(&mut self, cork: &mut BytesMut) {
         if self.queued.is_empty() {
             return;
         }
 
-        // No frame may come between those of a header block.
+        // HTTP/2 forbids any other frame between the frames of one header block.
         let FrameHead { kind, flags, .. } = self.head;
         let is_in_block = matches!(kind, HEADERS | CONTINUATION) && flags & END_HEADERS == 0;
         let is_held = !self.is_acknowledged && self.queued.len() <= MAX_HELD_GRANTS;
@@ -124,7 +121,7 @@ impl Grants {
         }
     }
 
-    /// Collects the payload of SETTINGS, and appends it with the true window once it is whole.
+    /// Collects the payload of a SETTINGS frame from `h2`. Once it is complete, appends it to the send buffer with the real initial window size.
     fn correct_settings(&mut self, payload: &[u8], cork: &mut BytesMut) {
         self.settings.extend_from_slice(payload);
         if self.settings.len() < self.head.len {
@@ -157,7 +154,7 @@ mod tests {
         frame(WINDOW_UPDATE, 0, stream, &bytes.to_be_bytes())
     }
 
-    /// Passes frames of the client byte by byte, and returns the grants that may then be sent.
+    /// Feeds frames of the client byte by byte, and returns the frames that the server may then send.
     fn receive(grants: &mut Grants, bytes: &[u8]) -> BytesMut {
         let mut frames = Frames::default();
         let mut cork = BytesMut::new();
@@ -198,7 +195,7 @@ mod tests {
         let block = block.concat();
         let data = frame(DATA, 0, 1, b"data");
 
-        // The cork gets a frame only once its head is whole.
+        // A frame reaches the send buffer only once its 9-byte header is complete, so start at 9.
         for written_bytes in 9..block.len() {
             let mut splitter = acknowledged();
             let mut cork = BytesMut::new();

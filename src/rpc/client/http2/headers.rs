@@ -1,8 +1,6 @@
-//! Passes a client's frames to `h2`, with the header fields that [`FieldFilter`] makes of them.
+//! Filters a client's HTTP/2 frames before `h2` reads them, and rewrites their header blocks with [`FieldFilter`].
 //!
-//! A field may span frames, and the length of a frame precedes it. So a header block is collected,
-//! rewritten as a whole, and framed again. DATA after the client's [reset](Resets) of its stream is dropped. All other
-//! frames pass as they come.
+//! A header field may span frames, and each frame begins with its length. So a header block is collected, rewritten as a whole, and split into frames again. DATA that follows the client's [reset](Resets) of its stream is dropped. All other frames pass through unchanged.
 //!
 //! ```text
 //!  HEADERS (padding, priority) CONTINUATION ... --> block --> fields --> HEADERS (priority) ...
@@ -22,28 +20,29 @@ use crate::service::Limits;
 const PRIORITY: u8 = 0x20;
 const PRIORITY_BYTES: usize = 5;
 
-/// The largest block. `h2` too answers 431 up to four times the limit, and then ends the connection.
+/// The maximum size of a header block. It matches `h2`, which responds with 431 to blocks of up to four times the header limit, and closes the connection beyond that.
 const MAX_BLOCK_BYTES: usize = 4 * Limits::MAX_HEAD_BYTES;
-/// The capacity that each buffer keeps for the next block.
+/// The capacity that each buffer retains when it is cleared, so that a typical header block needs no allocation.
 const KEPT_BYTES: usize = 2 << 10;
 
+/// The filter between the bytes received from a client and `h2`.
 #[derive(Debug)]
 pub(super) struct HeaderFilter {
     frames: Frames,
-    /// The current frame.
+    /// The header of the frame that is being received.
     frame: FrameHead,
-    /// `h2` gets nothing of it.
+    /// True if the current frame is dropped, and not passed to `h2`.
     is_dropping: bool,
     pub(super) resets: Resets,
-    /// The HEADERS frame of the block that is being collected.
+    /// The header of the HEADERS frame that began the current header block. `None` outside a block.
     first: Option<FrameHead>,
-    /// The payloads of that block so far.
+    /// The concatenated payloads of the current header block so far.
     block: Vec<u8>,
     fields: FieldFilter,
     rewritten: Vec<u8>,
-    /// The bytes that `h2` reads before any further ones.
+    /// The filtered bytes that `h2` must read before any more input is processed.
     output: Vec<u8>,
-    /// The part of `output` that `h2` has read.
+    /// The number of bytes of `output` that `h2` has already read.
     taken_bytes: usize,
 }
 
@@ -63,8 +62,7 @@ impl HeaderFilter {
         }
     }
 
-    /// Moves bytes from `received` to `out`, until `out` is full or nothing is left to pass. `grants` gets
-    /// the answers to dropped frames.
+    /// Filters bytes from `received` into `out`, until `out` is full or no bytes are left. The responses to dropped DATA frames are queued in `grants`.
     pub(super) fn pass(
         &mut self,
         received: &mut &[u8],
@@ -128,7 +126,7 @@ impl HeaderFilter {
             self.resets.add(head.stream);
         }
 
-        // `h2` ends the connection when it reads the head of a larger frame.
+        // An oversized frame is passed on unfiltered, because `h2` closes the connection as soon as it reads the frame's header.
         let fits = head.len <= MAX_PAYLOAD_BYTES;
         match self.first {
             None if head.kind == HEADERS && fits => self.first = Some(head),
@@ -147,13 +145,14 @@ impl HeaderFilter {
         }
     }
 
-    /// Handles the end of a frame of the block that `first` began. Returns `None` if it is invalid.
+    /// Handles the end of a frame within the header block that `first` began. After the last frame, rewrites the block and queues it for `h2`. Returns `None` if the block is invalid.
     fn end_frame(&mut self, first: FrameHead) -> Option<()> {
         if self.frame.kind == HEADERS && first.flags & PADDED != 0 {
             let padding_bytes = usize::from(*self.block.first()?);
             self.block.remove(0);
             self.block.truncate(self.block.len().checked_sub(padding_bytes)?);
         }
+
         let priority_bytes = if first.flags & PRIORITY == 0 { 0 } else { PRIORITY_BYTES };
         let (priority, fields) = self.block.split_at_checked(priority_bytes)?;
         if self.frame.flags & END_HEADERS == 0 {
@@ -163,6 +162,7 @@ impl HeaderFilter {
         self.rewritten.extend_from_slice(priority);
         self.fields.rewrite(fields, &mut self.rewritten)?;
 
+        // Split the rewritten block into one HEADERS frame and as many CONTINUATION frames as needed.
         let mut head = FrameHead { flags: first.flags & !(PADDED | END_HEADERS), ..first };
         let mut rest = self.rewritten.as_slice();
         while let Some(payload) = rest.split_off(..MAX_PAYLOAD_BYTES) {
@@ -178,8 +178,7 @@ impl HeaderFilter {
         Some(())
     }
 
-    /// Makes `h2` end the connection with PROTOCOL_ERROR, by a CONTINUATION that continues nothing.
-    /// Without the block, the client and `h2` would disagree about the dynamic table.
+    /// Makes `h2` close the connection with PROTOCOL_ERROR, by passing it a CONTINUATION frame without a preceding HEADERS. Just skipping an invalid block would leave the client and `h2` with different dynamic tables.
     fn end_connection(&mut self, first: FrameHead) {
         FrameHead { len: 0, kind: CONTINUATION, ..first }.put(&mut self.output);
         self.end_block();
@@ -202,7 +201,7 @@ mod tests {
     use super::*;
 
     const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-    /// An authority, for the places where the filter must not see one.
+    /// The HPACK encoding of an `:authority` field. Tests put it outside header fields, where the filter must leave it unchanged.
     const DECOY: &[u8] = b"\x41\x03a,b";
 
     fn frame(kind: u8, flags: u8, payload: &[u8]) -> Vec<u8> {
@@ -212,7 +211,7 @@ mod tests {
         out
     }
 
-    /// Returns what `h2` reads of `frames`, if reads of the socket and of `h2` have these sizes.
+    /// Returns the bytes that `h2` reads for `frames`, if the socket delivers `socket_bytes` at a time and `h2` reads `h2_bytes` at a time.
     fn passed(frames: &[Vec<u8>], socket_bytes: usize, h2_bytes: usize) -> Vec<u8> {
         let mut filter = HeaderFilter::new(10);
         let mut buffer = vec![0; h2_bytes];

@@ -1,13 +1,10 @@
-//! The socket below `h2`, with corked writes.
+//! The buffered socket below `h2`. It corks writes, which means that it collects them and sends them together, and it detects floods of control frames.
 //!
-//! `h2` flushes each time it is polled, which would send every response by itself. Here a flush
-//! does nothing: bytes are buffered in the cork until the turn ends, and [`CorkedSocket::poll_send`] then
-//! sends them at once. A full cork is sent early. If the client does not read, the cork stays full
-//! and `h2` has to wait, with all later responses.
+//! `h2` flushes each time it is polled, which would send every response separately. Here a flush does nothing: bytes stay in the send buffer until the connection's time slice ends, and [`CorkedSocket::poll_send`] then sends them at once. A full buffer is sent early. If the client does not read, the buffer stays full and `h2` has to wait, along with all later responses.
 //!
 //! ```text
-//!   h2 --poll_write--> Splitter ------> cork (about MAX_CORKED_BYTES) --end of turn--> send(2)
-//!   h2 <--poll_read--- HeaderFilter <-- read-ahead (READ_AHEAD_BYTES) <--once a turn-- recv(2)
+//!   h2 --poll_write--> FrameSplitter --> send buffer (about 256 KiB) --end of time slice--> send(2)
+//!   h2 <--poll_read--- HeaderFilter <--- read-ahead (up to 64 KiB) <--once per time slice-- recv(2)
 //! ```
 
 use std::cell::RefCell;
@@ -24,69 +21,64 @@ use super::headers::HeaderFilter;
 use super::messages::Splitter;
 use crate::rpc::stream::{Stream, TLS_HANDSHAKE};
 
-/// The most bytes of one read from the socket, and the limit of a turn.
+/// The maximum size of one read from the socket. A connection also stops reading for the rest of its time slice after this many bytes.
 const READ_AHEAD_BYTES: usize = 64 << 10;
-/// The size of the buffer until a read fills it.
+/// The initial size of the read buffer. It grows to [`READ_AHEAD_BYTES`] once a read fills it.
 const FIRST_READ_BYTES: usize = 4 << 10;
 
-/// The most bytes that may wait for the end of a turn or for a slow client. The heads and the
-/// grants that the [`Splitter`] adds may exceed it.
+/// The limit of the send buffer, in which bytes wait for the end of the time slice or for a slow client. The frame headers and WINDOW_UPDATE frames that the [`Splitter`] adds may exceed it.
 const MAX_CORKED_BYTES: usize = 256 << 10;
 
-/// The cost of a frame that is neither HEADERS nor DATA, such as PING. Clients send these frames
-/// with their calls and with the data that they receive. So the bytes that are sent to a client pay
-/// for them, and the HEADERS of each call pay for [`FRAMES_PER_CALL`]. The acknowledgement of a
-/// frame is shorter than this, so it does not pay for the next one.
+/// The cost that flood detection charges for each received frame other than HEADERS and DATA, such as PING.
+///
+/// Correct clients send these frames along with their calls and in response to data. So each byte sent to the client reduces its debt by one, and the HEADERS of each call cancel the cost of [`FRAMES_PER_CALL`] frames. The acknowledgement of a PING is shorter than this cost, so a flood cannot pay for itself.
 const FRAME_COST_BYTES: usize = 32;
 const FRAMES_PER_CALL: usize = 4;
-/// The most unpaid cost between two ticks: some 8,000 frames.
+/// The debt from control frames at which a connection counts as flooded: about 8,000 frames between two ticks.
 const MAX_UNPAID_BYTES: usize = 256 << 10;
-/// The most SETTINGS frames between two ticks. `h2` visits all open streams for each, so they cost
-/// more.
+/// The maximum number of SETTINGS frames between two ticks. They have a lower limit than other control frames, because `h2` visits all open streams for each.
 const MAX_SETTINGS: usize = 100;
 
 /// A socket with its read and write buffers.
 pub(in crate::rpc::client) struct CorkedSocket {
     stream: Stream,
-    /// Empty while the connection is idle.
+    /// The read buffer. It is freed while the connection is idle.
     read_ahead: Vec<u8>,
     /// The range of `read_ahead` that `h2` has not taken yet.
     unread: std::ops::Range<usize>,
     header_filter: HeaderFilter,
     pub(super) splitter: Rc<RefCell<Splitter>>,
     cork: BytesMut,
-    /// The bytes that came from the socket in this turn. After [`READ_AHEAD_BYTES`], the next read
-    /// waits for the next turn, so that a busy client does not block the executor.
+    /// The number of bytes read from the socket in this time slice. After [`READ_AHEAD_BYTES`], reading waits for the next time slice, so that a busy client does not block the executor.
     turn_bytes: usize,
-    /// A read was postponed because of `turn_bytes`. The socket will not wake the task for it.
+    /// True if a read was postponed by one of this type's own limits. The socket will not wake the task for it, so the connection must schedule another time slice itself.
     wants_turn: bool,
-    /// Reads wait, so that further requests stay in the client.
+    /// True while reading is paused, so that new requests stay in the client.
     is_paused: bool,
-    /// See [`CorkedSocket::set_crowded`].
+    /// True while many large requests wait for admission on this executor. See [`CorkedSocket::set_crowded`].
     is_crowded: bool,
-    /// The bytes that came since the client last took any, while the cork was full. Each frame may
-    /// make `h2` queue an answer, so reads wait after [`READ_AHEAD_BYTES`].
+    /// The number of bytes read while the send buffer was full, since the client last read anything. Each received frame may make `h2` queue a response, so reading pauses after [`READ_AHEAD_BYTES`].
     unanswered_bytes: usize,
     frames: Frames,
-    /// The client has cancelled a call.
+    /// True if a RST_STREAM has arrived since the last [`CorkedSocket::take_reset`], which means that the client cancelled a call.
     has_reset: bool,
-    /// The cost of received frames that sent bytes have not paid for since the last tick.
+    /// The cost of the control frames received since the last tick, minus the credit for calls and sent bytes. See [`FRAME_COST_BYTES`].
     unpaid_bytes: usize,
-    /// The resets that cost nothing: one for each opened stream, however long ago, up to `max_streams`.
+    /// The number of RST_STREAM frames that the client may send without adding to its flood debt. Each stream that it opens earns one, up to `max_streams`, and they never expire.
     free_resets: u32,
     max_streams: u32,
-    /// The SETTINGS frames since the last tick.
+    /// The number of SETTINGS frames received since the last tick.
     settings: usize,
-    /// The activity since the last tick.
+    /// The client's activity since the last tick.
     activity: Activity,
 }
 
-/// The activity of a client between two ticks.
+/// What a client has done on its socket between two ticks. The keepalive and the timeout for unread responses use it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Activity {
-    /// Bytes arrived.
+    /// True if bytes arrived from the client.
     pub(super) has_received: bool,
-    /// The client took bytes, or none wait for it.
+    /// True if the client has read bytes, or no bytes are waiting for it.
     pub(super) has_read: bool,
 }
 
@@ -94,7 +86,7 @@ pub(super) struct Activity {
 pub(super) struct CorkedIo(pub(super) Rc<RefCell<CorkedSocket>>);
 
 impl CorkedSocket {
-    /// Creates the socket of a client that has sent `received` so far.
+    /// Wraps `stream`. `received` holds the bytes that were already read from it.
     pub(in crate::rpc::client) fn new(
         stream: Stream,
         mut received: Vec<u8>,
@@ -126,23 +118,23 @@ impl CorkedSocket {
         socket
     }
 
-    /// Returns the connection below.
+    /// Returns the underlying stream.
     pub(in crate::rpc::client) fn stream(&mut self) -> &mut Stream {
         &mut self.stream
     }
 
-    /// Returns the number of bytes that can be written before the client must read.
+    /// Returns the free space in the send buffer, in bytes.
     pub(super) fn room_bytes(&self) -> usize {
         MAX_CORKED_BYTES.saturating_sub(self.cork.len())
     }
 
-    /// Allows reads again for the next turn.
+    /// Resets the read limit at the start of the connection's time slice.
     pub(super) fn begin_turn(&mut self) {
         self.turn_bytes = 0;
         self.wants_turn = false;
     }
 
-    /// Returns true if a read was postponed to the next turn.
+    /// Returns true if a read was postponed, so that the connection must schedule another time slice.
     pub(super) fn wants_turn(&self) -> bool {
         self.wants_turn
     }
@@ -153,16 +145,14 @@ impl CorkedSocket {
         self.is_paused = is_paused;
     }
 
-    /// Notes whether many large requests wait on this executor.
+    /// Sets whether many large requests wait for admission on this executor.
     ///
-    /// A new connection may send 64 KiB before its streams are narrow, and a burst can come on
-    /// thousands of them. So those bytes are then read in small steps, until the connection is paused,
-    /// and no connection keeps its large buffer between two turns.
+    /// A new connection may send 64 KiB before its stream windows are reduced, and a burst can arrive on thousands of connections. So under overload, those first bytes are read in small steps until the connection is paused, and no connection keeps its large read buffer between two time slices.
     pub(super) fn set_crowded(&mut self, is_crowded: bool) {
         self.is_crowded = is_crowded;
     }
 
-    /// Frees the large buffer, if others need the memory.
+    /// Frees the large read buffer at the end of a time slice, if it is empty and the executor is overloaded.
     pub(super) fn end_turn(&mut self) {
         if self.is_crowded && self.unread.is_empty() && self.read_ahead.len() > FIRST_READ_BYTES {
             self.read_ahead = Vec::new();
@@ -170,13 +160,13 @@ impl CorkedSocket {
         }
     }
 
-    /// Returns true if the client has cancelled a call since the last time.
+    /// Returns true if the client has cancelled a call since this method last returned true.
     pub(super) fn take_reset(&mut self) -> bool {
-        // `h2` may not have read the frame yet.
+        // Wait until `h2` has read all received bytes, or it might not have seen the RST_STREAM yet.
         self.unread.is_empty() && std::mem::take(&mut self.has_reset)
     }
 
-    /// Sends the corked bytes. Ready when none are left.
+    /// Sends the contents of the send buffer. Returns `Ready` when all of it is sent.
     pub(super) fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.splitter.borrow_mut().write_grants(&mut self.cork);
         while !self.cork.is_empty() {
@@ -186,20 +176,26 @@ impl CorkedSocket {
             }
             self.cork.advance(sent);
             self.activity.has_read = true;
-            self.wants_turn |= std::mem::take(&mut self.unanswered_bytes) >= READ_AHEAD_BYTES;
+
+            // The client reads again, so resume reading if the full send buffer had paused it.
+            if self.unanswered_bytes >= READ_AHEAD_BYTES {
+                self.wants_turn = true;
+            }
+            self.unanswered_bytes = 0;
         }
         self.stream.poll_flush(cx)
     }
 
-    /// Returns the activity since the last call. If nothing has arrived and nothing is buffered,
-    /// frees the buffers, so that an idle connection needs almost no memory.
+    /// Returns the client's activity since the last tick, and resets the flood counters. If nothing has arrived and nothing is buffered, frees the buffers, so that an idle connection needs almost no memory.
     pub(super) fn tick(&mut self) -> Activity {
         self.unpaid_bytes = 0;
         self.settings = 0;
         self.header_filter.resets.tick();
+
         let mut activity = std::mem::take(&mut self.activity);
         activity.has_received |= self.is_paused;
         activity.has_read |= self.cork.is_empty() && !self.stream.has_unsent();
+
         if !activity.has_received && self.unread.is_empty() && self.cork.is_empty() {
             self.read_ahead = Vec::new();
             self.unread = 0..0;
@@ -207,7 +203,7 @@ impl CorkedSocket {
             self.header_filter.shrink();
         }
 
-        // `h2` holds bytes back only while the cork is in use, and only for open streams.
+        // The splitter's state for an ended stream is needed only while `h2` still has bytes of it. `h2` holds bytes back only while the send buffer is not empty, and for at most `max_streams` streams.
         let mut splitter = self.splitter.borrow_mut();
         let drops_ended = self.cork.is_empty() || splitter.streams() > self.max_streams as usize;
         splitter.shrink(drops_ended);
@@ -219,26 +215,30 @@ impl CorkedSocket {
         self.unpaid_bytes > MAX_UNPAID_BYTES || self.settings > MAX_SETTINGS
     }
 
-    /// Returns true if the client began with a TLS handshake, which its listener does not take.
+    /// Returns true if the client began a TLS handshake on a listener that serves only plaintext.
     pub(super) fn is_unexpected_tls(&self) -> bool {
         !self.stream.is_encrypted() && self.read_ahead.first() == Some(&TLS_HANDSHAKE)
     }
 
+    /// Refills the read buffer from the socket, unless reading is paused or has reached a limit.
     fn poll_fill(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.is_paused || self.unanswered_bytes >= READ_AHEAD_BYTES {
             return Poll::Pending;
         }
+
         let is_limited = self.is_crowded && self.stream.received_bytes() < READ_AHEAD_BYTES;
         let max_bytes = if is_limited { FIRST_READ_BYTES } else { READ_AHEAD_BYTES };
         if self.turn_bytes >= max_bytes {
             self.wants_turn = true;
             return Poll::Pending;
         }
+
         let size = self.read_ahead.len();
         if self.unread.end == size && size < max_bytes {
-            // The last read filled the buffer, or there is none yet.
+            // The last read filled the buffer, or no buffer is allocated. Allocate the next size.
             self.read_ahead = vec![0; if size == 0 { FIRST_READ_BYTES } else { READ_AHEAD_BYTES }];
         }
+
         let before_bytes = self.stream.received_bytes();
         let polled = self.stream.poll_read(cx, &mut self.read_ahead);
         self.turn_bytes += self.stream.received_bytes() - before_bytes;
@@ -246,24 +246,28 @@ impl CorkedSocket {
         if self.room_bytes() == 0 {
             self.unanswered_bytes += read;
         }
+
         self.inspect(read);
         if self.is_flooded() {
-            // The connection ends with this turn, before `h2` spends time on these frames.
+            // Keep these frames from `h2`, so that it spends no time on them. The connection is closed at the end of this time slice.
             return Poll::Pending;
         }
+
         self.unread = 0..read;
         self.activity.has_received = true;
         Poll::Ready(Ok(()))
     }
 
-    /// Counts the frames in the bytes that were just read.
+    /// Scans the first `read` bytes of the read buffer for frames, and updates the counters that detect floods and cancellations.
     fn inspect(&mut self, read: usize) {
         let mut received = &self.read_ahead[..read];
         let grants = &mut self.splitter.borrow_mut().grants;
         while let Some(part) = self.frames.next(&mut received) {
             grants.inspect(&part);
             let FramePart::Head(FrameHead { kind, flags, .. }) = part else { continue };
-            self.settings += usize::from(kind == SETTINGS && flags != ACK);
+            if kind == SETTINGS && flags != ACK {
+                self.settings += 1;
+            }
             self.has_reset |= kind == RST_STREAM;
 
             self.unpaid_bytes = match kind {
@@ -298,7 +302,7 @@ impl AsyncRead for CorkedIo {
                 return Poll::Ready(Ok(()));
             }
 
-            // The filter may have kept all bytes. To `h2`, an empty read is the end of the stream.
+            // The filter may have consumed all bytes without output. `h2` would take an empty read for the end of the stream, so read more first.
             ready!(socket.poll_fill(cx))?;
             if socket.unread.is_empty() {
                 return Poll::Ready(Ok(()));
@@ -323,7 +327,7 @@ impl AsyncWrite for CorkedIo {
         Poll::Ready(Ok(taken))
     }
 
-    /// Does nothing: the connection sends when its turn ends.
+    /// Does nothing: the connection sends the buffered bytes at the end of its time slice.
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }

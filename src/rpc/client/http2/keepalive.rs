@@ -1,4 +1,4 @@
-//! Detects dead clients with pings on silent connections.
+//! Detects dead clients by sending HTTP/2 pings on connections that have been silent.
 
 use std::task::Context;
 
@@ -10,7 +10,7 @@ use crate::service::Limits;
 pub(super) struct Keepalive {
     ping: PingPong,
     silent_ms: u64,
-    /// A ping has no answer yet. `h2` allows one at a time.
+    /// True while a ping has not been acknowledged. `h2` allows only one outstanding ping.
     is_pinging: bool,
 }
 
@@ -19,7 +19,7 @@ impl Keepalive {
         Keepalive { ping, silent_ms: 0, is_pinging: false }
     }
 
-    /// Sends a ping, unless one has no answer yet.
+    /// Sends a ping, unless the previous one is still unacknowledged.
     pub(super) fn ping(&mut self, cx: &mut Context<'_>) {
         if self.is_answered(cx) {
             // This fails only if the connection is closing already.
@@ -27,13 +27,13 @@ impl Keepalive {
         }
     }
 
-    /// Returns true if the last ping has its answer. Otherwise the answer wakes the task.
+    /// Returns true if no ping is outstanding. Otherwise the task is woken when the acknowledgement arrives.
     pub(super) fn is_answered(&mut self, cx: &mut Context<'_>) -> bool {
         self.is_pinging = self.is_pinging && self.ping.poll_pong(cx).is_pending();
         !self.is_pinging
     }
 
-    /// Counts silence, and returns whether the client is alive. Called every `tick_ms`.
+    /// Updates the time for which the client has been silent, and sends a ping if one is due. Returns false if the client has timed out. Call it every `tick_ms`.
     pub(super) fn tick(
         &mut self,
         has_received: bool,
@@ -46,7 +46,7 @@ impl Keepalive {
             self.ping(cx);
         }
 
-        // The timeout counts from the tick that has sent the ping.
+        // The ping is sent at the first tick at or after the keepalive interval, and the timeout counts from that tick.
         let pinged_ms = limits.keepalive_interval_ms.div_ceil(tick_ms).saturating_mul(tick_ms);
         self.silent_ms.saturating_sub(pinged_ms) < limits.keepalive_timeout_ms
     }

@@ -1,16 +1,13 @@
-//! Gives each gRPC message its own DATA frame, as etcd does. gRPC does not promise that, but Erlang's
-//! `eetcd` decodes one message for each frame, and drops the rest.
+//! Sends each gRPC message in its own DATA frame, as etcd does. gRPC does not guarantee that, but Erlang's `eetcd` decodes only one message per frame, and drops the rest.
 //!
-//! A frame costs `h2` about as much as an event costs the whole server. So `h2` gets runs of whole
-//! messages, and its frames are split on their way to the socket:
+//! One frame costs `h2` about as much time as one watch event costs the whole server. So `h2` is given batches of whole messages, and its frames are split on their way to the socket:
 //!
 //! ```text
-//!  MessageSender --- runs of up to 16 KiB ---> h2 --- frames ---> Splitter --- frames ---> cork
-//!        '--------------------- the length of each message ---------^
+//!  MessageSender --- batches of up to 16 KiB ---> h2 --- frames ---> FrameSplitter --- frames ---> send buffer
+//!        '--------------------- the length of each message ----------------^
 //! ```
 //!
-//! Flow control counts only payloads, so a split is valid anywhere. As on etcd, a message has several
-//! frames only if it exceeds 16 KiB or the client's window.
+//! Flow control counts only payload bytes, so a frame may be split anywhere. As on etcd, a message takes several frames only if it exceeds 16 KiB or the client's window.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -27,50 +24,49 @@ use super::grants::Grants;
 use crate::rpc::client::exchange::Abort;
 use crate::rpc::client::grpc::framing::framed_bytes;
 
-/// Splits the DATA frames that `h2` writes for the streams with a [`MessageSender`].
+/// Splits the DATA frames that `h2` writes at the boundaries of gRPC messages, for the streams that use a [`MessageSender`].
 #[derive(Default)]
 pub(super) struct Splitter {
     frames: Frames,
-    /// The current frame of `h2`, if it is split. Its length excludes the frames that are begun.
+    /// The header of the current frame of `h2`, if that frame is being split. Its length counts only the bytes that are not yet assigned to an output frame.
     splitting: Option<FrameHead>,
-    /// The bytes that the last frame in the cork still lacks.
+    /// The number of payload bytes still to be appended to the last frame in the send buffer.
     missing_bytes: usize,
     backlogs: HashMap<u32, Backlog, RandomState>,
-    /// Gets each frame first, so that the bytes of `h2` are parsed once.
+    /// The writer of WINDOW_UPDATE frames. It sees each frame before the splitter, so that the output of `h2` is parsed only once.
     pub(super) grants: Grants,
 }
 
-/// The bytes of one stream that `h2` has taken, and not written.
+/// The data of one stream that was passed to `h2`, but that `h2` has not written yet.
 #[derive(Default)]
 struct Backlog {
-    /// The lengths of their frames.
+    /// The payload length of each frame into which the data is to be split, in order.
     lengths: VecDeque<usize>,
-    /// Woken when none are left.
+    /// The waker of a sender that waits until `lengths` is empty.
     sender: Option<Waker>,
-    /// The sender is gone.
+    /// True once the stream's [`MessageSender`] has been dropped.
     has_ended: bool,
 }
 
-/// Sends the messages of one response.
+/// Passes the gRPC messages of one response to `h2`, and records their lengths for the [`Splitter`].
 pub(super) struct MessageSender {
     splitter: Rc<RefCell<Splitter>>,
     stream: u32,
-    /// The bytes that the current message still lacks. Zero between two messages.
+    /// The number of bytes of the current message that are still to come. Zero between two messages.
     rest_bytes: usize,
-    /// The start of a message that fits a frame, but comes in several chunks. `h2` has reserved the
-    /// window for all of it.
+    /// Collects a message that fits in one frame, but arrives in several chunks. `h2` has already reserved the window for the whole message.
     gathered: BytesMut,
 }
 
 impl Splitter {
-    /// Appends the next bytes of `h2` to the cork.
+    /// Appends the next bytes that `h2` writes to the send buffer, splitting DATA frames where needed.
     pub(super) fn write(&mut self, mut bytes: &[u8], cork: &mut BytesMut) {
         while let Some(part) = self.frames.next(&mut bytes) {
             if self.grants.intercept(&part, cork) {
                 continue;
             }
             match (part, self.splitting) {
-                // Trailers end a response of gRPC, so no flag must move to a later frame.
+                // Only frames without flags are split. A gRPC response ends with trailers, so its DATA frames never have END_STREAM, and no flag has to move to a later frame.
                 (FramePart::Head(head @ FrameHead { kind: DATA, flags: 0, .. }), _)
                     if self.backlogs.contains_key(&head.stream) =>
                 {
@@ -86,15 +82,14 @@ impl Splitter {
         }
     }
 
-    /// Appends the queued grants to the cork, unless that ends within a frame.
+    /// Appends the queued WINDOW_UPDATE frames to the send buffer, unless `h2` is in the middle of a frame.
     pub(super) fn write_grants(&mut self, cork: &mut BytesMut) {
         if self.frames.is_complete() {
             self.grants.write(cork);
         }
     }
 
-    /// Frees the memory of idle streams. `drops_ended` also forgets the ended ones: `h2` never writes
-    /// the backlog of a stream that was reset.
+    /// Frees unused memory. If `drops_ended` is true, also removes the backlogs of ended streams. They could otherwise stay forever, because `h2` never writes the data of a stream that was reset.
     pub(super) fn shrink(&mut self, drops_ended: bool) {
         self.backlogs.retain(|_, backlog| {
             backlog.lengths.shrink_to_fit();
@@ -107,8 +102,9 @@ impl Splitter {
         self.backlogs.len()
     }
 
+    /// Appends the next `payload` bytes of a frame of `h2` to the send buffer, and starts a new frame at each message boundary.
     fn split(&mut self, mut frame: FrameHead, mut payload: &[u8], cork: &mut BytesMut) {
-        // The backlog of an ended stream may be dropped within a frame.
+        // `shrink` may have removed the backlog of an ended stream in the middle of a frame. The rest of the frame is then written unsplit.
         let mut dropped = Backlog::default();
         let backlog = self.backlogs.get_mut(&frame.stream).unwrap_or(&mut dropped);
 
@@ -140,7 +136,7 @@ impl Splitter {
 }
 
 impl Backlog {
-    /// Removes the next frame, or its first `max_bytes`. Returns the length.
+    /// Returns the length of the next frame, at most `max_bytes`, and removes that many bytes from the backlog.
     fn take(&mut self, max_bytes: usize) -> usize {
         let len = self.lengths.pop_front().unwrap_or(max_bytes);
         if len > max_bytes {
@@ -155,8 +151,7 @@ impl MessageSender {
         MessageSender { splitter, stream, rest_bytes: 0, gathered: BytesMut::new() }
     }
 
-    /// Removes at least one byte from `chunk`, as the client makes room. A chunk never ends within the
-    /// prefix of a message.
+    /// Sends the start of `chunk` as the client's window allows, and advances `chunk` by at least one byte when it returns `Ready`. `chunk` must not end within the prefix of a message.
     pub(super) fn poll_send(
         &mut self,
         body: &mut SendStream<Bytes>,
@@ -181,8 +176,7 @@ impl MessageSender {
                 return Poll::Ready(self.gather(body, chunk));
             }
 
-            // The room is also limited by the buffer of `h2`. With that empty, only the window limits
-            // it. A client may not enlarge its window before it is used up, so the message is split.
+            // The message exceeds the capacity, which both the client's window and the buffer of `h2` limit. Wait until that buffer is empty, so that only the window can cause a split. Do not wait for more window: a client may not enlarge its window before it is used up.
             if message_bytes <= MAX_PAYLOAD_BYTES {
                 ready!(self.poll_written(cx));
             }
@@ -194,7 +188,7 @@ impl MessageSender {
         Poll::Ready(self.send_part(body, chunk.split_to(room_bytes)))
     }
 
-    /// Sends the first messages of `chunk` that are whole and fit `room_bytes`.
+    /// Sends as many complete messages from the start of `chunk` as fit in `room_bytes`, with one call to `h2`.
     fn send_run(
         &self,
         body: &mut SendStream<Bytes>,
@@ -217,7 +211,7 @@ impl MessageSender {
         Ok(body.send_data(chunk.split_to(run_bytes), false)?)
     }
 
-    /// Moves the next bytes of the current message out of `chunk`, and sends it once it is whole.
+    /// Moves the next bytes of the current message from `chunk` to `gathered`, and sends the message once it is complete.
     fn gather(&mut self, body: &mut SendStream<Bytes>, chunk: &mut Bytes) -> Result<(), Abort> {
         let bytes = self.rest_bytes.min(chunk.len());
         self.gathered.extend_from_slice(&chunk[..bytes]);
@@ -231,13 +225,13 @@ impl MessageSender {
         self.send_part(body, message)
     }
 
-    /// Sends bytes of one message.
+    /// Sends `part`, which is all or part of one message, in a frame that no other message shares.
     fn send_part(&self, body: &mut SendStream<Bytes>, part: Bytes) -> Result<(), Abort> {
         self.splitter.borrow_mut().backlog(self.stream).lengths.push_back(part.len());
         Ok(body.send_data(part, false)?)
     }
 
-    /// Waits until `h2` has written all that it has taken.
+    /// Waits until `h2` has written all data that this stream has passed to it.
     fn poll_written(&self, cx: &Context<'_>) -> Poll<()> {
         let mut splitter = self.splitter.borrow_mut();
         let backlog = splitter.backlog(self.stream);
@@ -250,7 +244,7 @@ impl MessageSender {
     }
 }
 
-/// Waits until `h2` takes some of `wanted_bytes`, and returns how many.
+/// Waits until the stream has send capacity. Returns how many bytes may be sent, at most `wanted_bytes`.
 pub(super) fn poll_capacity(
     body: &mut SendStream<Bytes>,
     wanted_bytes: usize,

@@ -1,23 +1,20 @@
-//! Carries calls over HTTP/2, with `h2`. Its own limits are:
+//! The HTTP/2 transport of a client connection, built on `h2`. It enforces these limits:
 //!
 //! ```text
-//!  bytes for the socket               256 KiB                the connection waits
-//!  silence in and after a handshake   10 s, 50 s by default  closed, logged
-//!  frames that belong to no call      some 8,000 in 5 s      ENHANCE_YOUR_CALM
+//!  unsent bytes for the socket              256 KiB                responses wait
+//!  silence during and after the handshake   10 s, 50 s by default  closed, logged
+//!  control frames that belong to no call    about 8,000 in 5 s     ENHANCE_YOUR_CALM
 //! ```
 //!
-//! Some clients and proxies need more than `h2` does, so three filters sit between it and the socket:
+//! Some clients and proxies need behaviour that `h2` does not offer, so three filters sit between `h2` and the socket:
 //!
-//! | direction | file | does |
+//! | direction | file | purpose |
 //! |---|---|---|
 //! | in | `fields.rs`, `resets.rs` | removes `:authority`, and drops DATA that follows its stream's reset |
-//! | out | `messages.rs` | gives each message of etcd's API its own frame |
-//! | out | `grants.rs` | gives each stream its own window |
+//! | out | `messages.rs` | sends each message of etcd's API in its own frame |
+//! | out | `window_updates.rs` | gives each stream its own flow-control window |
 //!
-//! A library that implements gRPC itself, such as Erlang's `eetcd`, may rely on details of etcd's responses that gRPC
-//! does not promise. So in etcd's API, the trailers are `grpc-status` and `grpc-message`, also after a success. An error
-//! after the headers adds `grpc-status-details-bin` only for the user agents of gRPC's own libraries, whereas one before
-//! them always has it. `tonic` gets small messages together, since it closes a connection with many unread frames.
+//! A library that implements gRPC itself, such as Erlang's `eetcd`, may rely on details of etcd's responses that gRPC does not guarantee. So in etcd's API, the trailers always have `grpc-status` and `grpc-message`, even after a success. An error after the headers includes `grpc-status-details-bin` only for the user agents of the standard gRPC libraries, whereas an error before the headers always includes it. For `tonic`, small messages share frames, because it closes a connection that has many unread frames.
 
 mod fields;
 mod frames;
@@ -32,7 +29,7 @@ mod stream;
 mod transport;
 mod windows;
 
-/// The log filter of this module: any client can cause the warnings of `h2`, as often as it likes.
+/// The log filter that hides the warnings of `h2`. Any client can cause them, and could flood the log.
 pub(crate) const LOG_FILTER: &str = "h2=error";
 
 pub(super) use io::CorkedSocket;

@@ -1,7 +1,6 @@
-//! One stream of HTTP/2, as a request and its response.
+//! Implements the request body and the responder of a call for one HTTP/2 stream.
 //!
-//! An error of `h2` always means here that the client cancelled the call or disconnected. It ends
-//! this stream and nothing else.
+//! In this module, an error from `h2` always means that the client cancelled the call or disconnected. It ends only this stream.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -21,15 +20,15 @@ pub(in crate::rpc::client) struct StreamBody {
     pub(super) stream: RecvStream,
     pub(super) window: StreamWindow,
     pub(super) splitter: Rc<RefCell<Splitter>>,
-    /// Takes the stream if the body is dropped before its end.
+    /// The list that delays the stream's reset if the body is dropped before its end. `None` for gRPC, and for requests without a body.
     pub(super) lingering: Option<Rc<Lingering>>,
 }
 
 pub(in crate::rpc::client) struct StreamResponder {
     head: SendResponse<Bytes>,
-    /// `None` before the head.
+    /// The stream for the response body. `None` until the response headers are sent.
     body: Option<SendStream<Bytes>>,
-    /// The request was `HEAD`.
+    /// True if the request method was `HEAD`, so that the response must have no body.
     omits_body: bool,
     splitter: Rc<RefCell<Splitter>>,
     /// `Some` if each message gets its own frame.
@@ -47,7 +46,7 @@ impl StreamBody {
         self.splitter.borrow_mut().grants.grant(self.stream.stream_id().as_u32(), bytes);
     }
 
-    /// Drops the bytes that have arrived. Returns false if the client has ended or reset the stream.
+    /// Discards the bytes that have arrived. Returns true if more may follow, and false if the client has ended or reset the stream.
     fn has_more(&mut self) -> bool {
         loop {
             match self.poll_data(&mut Context::from_waker(Waker::noop())) {
@@ -64,7 +63,7 @@ impl Drop for StreamBody {
             self.splitter.borrow_mut().grants.withdraw(self.stream.stream_id().as_u32());
         }
 
-        // Java's HTTP client reads no refusal before it has sent its whole body.
+        // Java's HTTP client does not read an error response before it has sent its whole body. So keep the stream open, and give it enough window to finish.
         if let Some(lingering) = self.lingering.take()
             && self.has_more()
             && lingering.add(&mut self.stream)
@@ -78,8 +77,7 @@ impl RequestBody for StreamBody {
     fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Abort>>> {
         let Some(data) = ready!(self.stream.poll_data(cx)?) else { return Poll::Ready(None) };
 
-        // This returns only the connection's window. If waiting requests kept that, they would block
-        // admitted ones and renewals.
+        // This returns only connection window, because the stream updates of `h2` are dropped. If requests that wait for admission kept connection window, they would block admitted requests and lease renewals.
         self.stream.flow_control().release_capacity(data.len())?;
         Poll::Ready(Some(Ok(data)))
     }

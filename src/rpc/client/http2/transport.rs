@@ -1,4 +1,4 @@
-//! Drives `h2` for one connection.
+//! Drives `h2` for one connection: runs the handshake, opens a call for each stream, and applies flow control and keepalive.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -25,12 +25,12 @@ use crate::rpc::client::slots::Usage;
 use crate::rpc::client::{raw, route};
 use crate::service::Limits;
 
-/// The bytes of one response that `h2` buffers for a slow client.
+/// The maximum number of bytes per response that `h2` buffers for a slow client.
 const SEND_BUFFER_BYTES: usize = 64 << 10;
-/// The streams that `h2` remembers after their reset. Its default would take megabytes for each connection.
+/// The maximum number of reset streams that `h2` remembers. Its default would take megabytes per connection.
 const MAX_RESET_STREAMS: usize = 64;
 
-/// A connection after its handshake.
+/// An HTTP/2 connection whose handshake has finished.
 pub(in crate::rpc::client) struct Http2 {
     h2: server::Connection<CorkedIo, Bytes>,
     socket: Rc<RefCell<CorkedSocket>>,
@@ -52,19 +52,19 @@ impl Http2 {
         let mut shaking = server::Builder::new()
             .initial_window_size(H2_WINDOW_BYTES)
             .initial_connection_window_size(windows.connection_bytes())
-            // All streams may fill their windows with small frames.
+            // Make the budget so large that all streams can fill their windows with tiny DATA frames.
             .data_frame_budget(stream_window_bytes as usize * max_streams as usize)
             .max_concurrent_reset_streams(MAX_RESET_STREAMS)
-            // `resets.rs` must remember a stream for as long as `h2` does.
+            // `h2` must not remember a reset stream for longer than `resets.rs` does, which is at least one tick.
             .reset_stream_duration(Duration::from_millis(tick_ms))
             .max_concurrent_streams(max_streams)
-            // These guards of `h2` would end a client that cancels many calls. The socket bounds the
-            // memory instead: a turn accepts all that it reads, and reads wait while answers do.
+            // Disable two guards of `h2` that would disconnect a client that cancels many calls. The socket bounds the memory instead: each time slice accepts all streams that it reads, and reading pauses while responses cannot be sent.
             .max_pending_accept_reset_streams(usize::MAX)
             .max_local_error_reset_streams(None)
             .max_header_list_size(Limits::MAX_HEAD_BYTES as u32)
             .max_send_buffer_size(SEND_BUFFER_BYTES)
             .handshake::<_, Bytes>(CorkedIo(Rc::clone(socket)));
+
         let shaken = poll_fn(|cx| {
             socket.borrow_mut().begin_turn();
             let shaken = Pin::new(&mut shaking).poll(cx);
@@ -75,6 +75,7 @@ impl Http2 {
                 false => ConnectionEnd::Handshake(format!("HTTP/2: {error}")),
             })
         });
+
         let mut h2 = shaken.await?;
         let keepalive = Keepalive::new(h2.ping_pong().expect("only this call takes it"));
         Ok(Http2 {
@@ -87,19 +88,18 @@ impl Http2 {
         })
     }
 
-    /// Sends GOAWAY with `reason`, as far as the client reads. The connection ends in any case.
+    /// Closes the connection, and tries once to send a GOAWAY frame with `reason`. It does not wait for the client to read.
     fn close(&mut self, reason: Reason, cx: &mut Context<'_>) {
         self.h2.abrupt_shutdown(reason);
         let _ = self.h2.poll_closed(cx);
         let _ = self.socket.borrow_mut().poll_send(cx);
     }
 
-    /// Sends the SETTINGS that narrow the streams, if they are due.
+    /// Queues the SETTINGS frame that reduces the initial stream window, if that is due.
     ///
-    /// A call must be open, so that they precede its response. nginx closes a connection on which a
-    /// frame arrives between two calls.
+    /// Call this only while a call is open, so that the frame precedes the call's response. nginx closes a connection on which a frame arrives between two calls.
     fn narrow(&mut self, cx: &mut Context<'_>) {
-        // `h2` refuses until the first SETTINGS are acknowledged. A later turn tries again.
+        // This call only makes `h2` send SETTINGS; the real window size is patched in on the way out. It fails until the first SETTINGS are acknowledged, and a later time slice then tries again.
         if self.windows.is_narrowing() && self.h2.set_initial_window_size(H2_WINDOW_BYTES).is_ok() {
             self.windows.narrow();
             let socket = self.socket.borrow();
@@ -109,7 +109,7 @@ impl Http2 {
         }
     }
 
-    /// Executes what `windows.rs` decides about the incomplete requests.
+    /// Adjusts the flow-control windows to the connection's incomplete requests, and runs the stall detection.
     fn control_flow<B: Backend>(
         &mut self,
         calls: &mut Calls<B, StreamResponder>,
@@ -135,7 +135,7 @@ impl Http2 {
     }
 }
 
-/// Answers `Expect: 100-continue`, as hyper does in HTTP/1.1. Flow control still holds the body back.
+/// Sends `100 Continue` if the request has `Expect: 100-continue`, as hyper does in HTTP/1.1. Flow control still limits how much of the body the client can send.
 fn invite_body(
     headers: &HeaderMap,
     respond: &mut server::SendResponse<Bytes>,
@@ -143,7 +143,7 @@ fn invite_body(
 ) {
     let waits =
         headers.get(EXPECT).is_some_and(|it| it.as_bytes().eq_ignore_ascii_case(b"100-continue"));
-    // `h2` would send it even on a stream that was reset.
+    // Check for a reset first, because `h2` would send the interim response even on a stream that was reset.
     if waits && respond.poll_reset(cx).is_pending() {
         let mut interim = Response::new(());
         *interim.status_mut() = StatusCode::CONTINUE;
@@ -173,6 +173,7 @@ impl Transport for Http2 {
             let (request, mut respond) =
                 accepted.map_err(|error| ConnectionEnd::Protocol(format!("HTTP/2: {error}")))?;
             let (head, body) = request.into_parts();
+
             let is_grpc = head.headers.get(CONTENT_TYPE).is_some_and(route::is_grpc);
             let is_upload = !is_grpc && !body.is_end_stream();
             if is_upload && head.uri.path().starts_with(raw::PREFIX) {
@@ -191,6 +192,7 @@ impl Transport for Http2 {
             let responder = StreamResponder::new(respond, head.method == Method::HEAD, splitter);
             calls.open(&head, body, responder, cx);
         }
+
         if self.socket.borrow_mut().take_reset() {
             calls.end_cancelled(cx);
         }

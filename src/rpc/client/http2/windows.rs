@@ -1,31 +1,22 @@
-//! Decides how many bytes a client may send. This module has no I/O and no clock.
+//! Chooses the HTTP/2 flow-control windows, which limit how many bytes a client may send. This module has no I/O and no clock.
 //!
-//! A large request waits for the budget for requests, and stays in its client meanwhile. The
-//! windows carry that decision to the client:
+//! A large request must be admitted by the request budget. While it waits, its bytes should stay in the client, so the server withholds window:
 //!
 //! | part | rule | without it |
 //! |---|---|---|
-//! | [`StreamWindow`] | An admitted message is granted its missing bytes. | A large request takes a round trip for each window. |
-//! | [`Windows`] | Streams begin with 65,535 bytes, and are narrowed at most once. | The waiting requests of a burst exceed their budget, and are refused. |
-//! | [`Stall`] | Requests stop waiting if they block admitted ones, until the burst is over. | A burst through a proxy deadlocks, or crawls. |
+//! | [`StreamWindow`] | An admitted message gets window for all its remaining bytes. | A large request takes one round trip per window. |
+//! | [`Windows`] | Streams begin with a wide window of 65,535 bytes, which is narrowed at most once. | The waiting requests of a burst exceed the buffer budget, and are rejected. |
+//! | [`Stall`] | If waiting requests block admitted ones, no request waits until the burst is over. | A burst through a proxy deadlocks, or is very slow. |
 //!
-//! A request of up to 2 MiB thus takes at most two round trips, once TCP is up to speed. A member with a memory
-//! limit below 1.5 GiB narrows the streams to between 5 and 64 KiB. It does so at a connection's first call of
-//! gRPC, or when the connection has several incomplete requests and its executor has over 100.
+//! A request of up to 2 MiB thus takes at most two round trips, once TCP is up to speed. A member with a memory limit below 1.5 GiB narrows the stream windows to between 5 and 64 KiB. It does so at a connection's first gRPC call, or when the connection has several incomplete requests and its executor has over 100.
 //!
-//! A small member can still refuse a burst: with a limit of 128 MiB, one on 100 connections of
-//! plain HTTP/2, on several hundred new ones of gRPC, or on several pipelines that were idle.
+//! A member with little memory can still reject requests in a burst. With a limit of 128 MiB, that takes 100 connections of plain HTTP/2, several hundred new gRPC connections, or several pipelines that were idle.
 //!
-//! A proxy of HTTP/2 buffers the waiting requests. Once its buffer is full, all calls of its client stall, even renewals.
-//! A stall is proven after half a second. Requests of that connection are then admitted or refused
-//! at once, until 5 to 10 s have passed without several large uploads at a time. They may borrow
-//! half of the free memory. The history is not free, so a member with a long one refuses more.
+//! An HTTP/2 proxy buffers the requests that wait for admission. Once its buffer is full, all calls of its client stall, even lease renewals. The server detects such a stall after half a second. It then admits or rejects the requests of that connection at once, until 5 to 10 s have passed without several concurrent large uploads. These requests may borrow half of the free memory. The store's history does not count as free, so a member with a long history rejects more of them.
 //!
-//! SETTINGS never widen a window, because Java's HTTP client does not resume an upload after that.
-//! They narrow only where it is needed, because httpx fails an upload whose window becomes negative.
+//! The server never widens a window through SETTINGS, because Java's HTTP client does not resume an upload after that. It narrows windows only where needed, because httpx fails an upload whose window becomes negative.
 //!
-//! The windows bound no memory, since a client may ignore them. Each byte that has arrived is
-//! charged to a budget, and a request beyond that is refused (`body.rs`).
+//! The windows alone do not bound memory, since a client may ignore them. Each byte that arrives is also charged to a budget, and a request that exceeds the budget is rejected (`body.rs`).
 
 use std::time::{Duration, Instant};
 
@@ -33,99 +24,96 @@ use super::frames::MAX_PAYLOAD_BYTES;
 use crate::rpc::client::body::Uploads;
 use crate::service::Limits;
 
-/// The size of each window until a frame changes it (RFC 9113, section 6.9.2).
+/// The initial size of every HTTP/2 flow-control window (RFC 9113, section 6.9.2).
 const DEFAULT_BYTES: u32 = 65_535;
-/// The largest grant. With what a stream has left, it stays below the protocol's limit of 2^31 - 1.
+/// The largest increment of one WINDOW_UPDATE. Added to the window that a stream has left, it stays below the protocol's limit of 2^31 - 1.
 pub(super) const MAX_GRANT_BYTES: u32 = 1 << 30;
-/// The most incomplete requests of an executor at which connections without gRPC stay wide. Their
-/// windows fit the smallest budget for waiting requests, and httpx opens no more on a connection.
+/// The number of incomplete requests on an executor up to which connections without gRPC keep the default stream window. That many windows fit the smallest buffer budget, and httpx opens no more streams than that per connection.
 const MAX_WIDE_REQUESTS: usize = 100;
-/// The time without progress before each ping of a [`Stall`].
+/// The time without progress of an admitted request after which the [`Stall`] sends its next ping.
 const PING_INTERVAL: Duration = Duration::from_millis(250);
-/// The answered pings that prove a stall. One would not do: a client that resumes after a pause
-/// answers before it sends its data.
+/// The number of consecutive pings that must be acknowledged without any request data to confirm a stall. One is not enough, because a client that resumes after a pause acknowledges the ping before it sends its data.
 const STALL_PINGS: u8 = 2;
-/// The ticks for which a stall is remembered. The first may come at once, so a whole one lies before the second.
+/// The number of ticks for which a detected stall is remembered. The first tick may come immediately, so two guarantee at least one full tick interval.
 const PROVEN_TICKS: u8 = 2;
 
-/// Counts the window that one stream has been granted beyond its first one.
+/// Tracks the window granted to one stream by WINDOW_UPDATE frames, and decides when the next update is due.
 pub(super) struct StreamWindow {
-    /// The smallest grant: half of a narrow window.
+    /// The smallest increment worth a WINDOW_UPDATE: half of the narrow stream window.
     step_bytes: u64,
     released_bytes: u64,
     granted_bytes: u64,
 }
 
-/// Chooses the first window of a connection's streams, and the window of the connection.
+/// Chooses the initial window of a connection's streams, and the connection-level window. Streams start wide, with HTTP/2's default window, and may be narrowed once to the configured size.
 ///
 /// ```text
-///   Wide ── a call of gRPC, or a burst ──> Narrowing ── SETTINGS are queued ──> Narrow
+///   Wide ── a gRPC call, or a burst ──> Narrowing ── SETTINGS are queued ──> Narrow
 /// ```
 ///
-/// A burst would fill all its wide windows before the server has seen it. So the connection's window
-/// opens fully only once the streams are narrow.
+/// A burst would fill all wide stream windows before the server could react. So the connection window is opened fully only after the stream windows are narrow.
 pub(super) struct Windows {
     width: Width,
-    /// See [`Limits::stream_window_bytes`].
+    /// The initial stream window after narrowing. See [`Limits::stream_window_bytes`].
     narrow_bytes: u32,
-    /// See [`Limits::connection_window_bytes`].
+    /// The connection window when it is fully open. See [`Limits::connection_window_bytes`].
     max_connection_bytes: u32,
     connection_bytes: u32,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Width {
+    /// New streams get HTTP/2's default window.
     Wide,
+    /// The stream window should be reduced, but the SETTINGS frame is not queued yet.
     Narrowing,
+    /// New streams get the configured window.
     Narrow,
 }
 
-/// Detects that the waiting requests of a connection block its admitted ones.
+/// Detects that a connection's requests that wait for admission block its admitted requests, which happens behind a proxy.
 ///
-/// A proxy buffers the bytes for which it has no window here. They fill its own connection window
-/// towards its client, which then cannot send the admitted requests, or a renewal.
+/// A proxy buffers the bytes for which this server gives it no window. They fill the proxy's own connection window towards its client, which then cannot send the admitted requests, or a lease renewal.
 ///
-/// A paused client and a slow link also deliver nothing of an admitted request. But the first
-/// answers no ping, and the second delivers bytes of other requests before each answer.
+/// A paused client and a slow link also deliver no bytes of an admitted request. Pings distinguish the cases: a paused client does not acknowledge them, and a slow link delivers bytes of other requests before each acknowledgement.
 ///
-/// One waiting request can be enough: HAProxy reads no frame of a client behind one that it cannot pass on. So after
-/// a stall no request of the connection waits, or each would cost another one. That ends once a whole tick has passed
-/// without a burst, because a proxy's connection lives for days, and a later burst may be small enough to wait.
+/// One waiting request can be enough, because HAProxy reads no frame of a client behind one that it cannot forward. So after a stall, no request of the connection waits, since each would cause another stall. That mode ends once a full tick has passed without a burst, because a proxy's connection lives for days, and a later burst may be small enough to wait.
 #[derive(Default)]
 pub(super) struct Stall {
-    /// The number of ticks without a burst after which a proven stall is forgotten. Zero if there is none.
+    /// The number of ticks without a burst after which a detected stall is forgotten. Zero if no stall is remembered.
     proven_ticks: u8,
-    /// `None` unless the connection has both waiting and admitted requests.
+    /// The state of the current probe. `None` unless the connection has both waiting and admitted requests.
     probe: Option<Probe>,
-    /// The pings in a row that were answered with no bytes of a large request before the answer.
+    /// The number of consecutive pings during which no bytes of any large request arrived.
     quiet_pings: u8,
+    /// The statistics from the previous update, to detect progress.
     last: Uploads,
 }
 
 #[derive(Clone, Copy)]
 enum Probe {
+    /// The next ping is to be sent at this time.
     Due(Instant),
+    /// A ping is outstanding. `is_quiet` is true while no bytes of waiting requests have arrived since it was sent.
     Sent { is_quiet: bool },
 }
 
-/// The next step that a connection must take to detect or end a [`Stall`].
+/// The action that a connection must take so that the [`Stall`] can detect or resolve a stall.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum StallAction {
     Ping,
-    /// Admit or refuse the waiting requests now.
+    /// Admit or reject each waiting request now.
     EndWaits,
 }
 
 impl StreamWindow {
-    /// Notes that `bytes` are consumed, and that the client may send `ahead_bytes` beyond its first
-    /// window. Returns the size of a WINDOW_UPDATE, if one is due.
+    /// Records that the server has consumed `bytes`, and that the client may send `ahead_bytes` in addition to its initial window. Returns the increment of a WINDOW_UPDATE, if one is due.
     pub(super) fn release(&mut self, bytes: usize, ahead_bytes: usize) -> Option<u32> {
         self.released_bytes += bytes as u64;
         let ahead_bytes = ahead_bytes as u64;
         let due_bytes = (self.released_bytes + ahead_bytes).saturating_sub(self.granted_bytes);
 
-        // A client that has used up its window is due at least a narrow one and `ahead_bytes`, so
-        // it never waits for a grant that is postponed here.
+        // Postpone small updates. That cannot block the client: once it has used up its window, at least one narrow window plus `ahead_bytes` is due, which exceeds this threshold.
         if due_bytes < self.step_bytes + ahead_bytes / 4 {
             return None;
         }
@@ -155,7 +143,7 @@ impl Windows {
         }
     }
 
-    /// Returns the window with which a stream begins.
+    /// Returns the initial flow-control window of a new stream.
     pub(super) fn stream_bytes(&self) -> u32 {
         match self.width {
             Width::Wide | Width::Narrowing => DEFAULT_BYTES,
@@ -167,8 +155,9 @@ impl Windows {
         self.connection_bytes
     }
 
+    /// Returns the window state for a new stream. The first gRPC call starts the narrowing of the stream windows.
     pub(super) fn open_stream(&mut self, is_grpc: bool) -> StreamWindow {
-        // All libraries of gRPC cope with a narrowed window, and their bursts are the largest.
+        // All gRPC libraries handle a reduced window correctly, and they send the largest bursts.
         if is_grpc && self.width == Width::Wide {
             self.width = Width::Narrowing;
         }
@@ -176,31 +165,31 @@ impl Windows {
         StreamWindow { step_bytes, released_bytes: 0, granted_bytes: 0 }
     }
 
-    /// Returns true if the streams should be narrowed. Call [`Windows::narrow`] once that is possible.
+    /// Returns true if the initial stream window should be reduced. The caller then queues a SETTINGS frame, and calls [`Windows::narrow`].
     pub(super) fn is_narrowing(&self) -> bool {
         self.width == Width::Narrowing
     }
 
-    /// Notes that the SETTINGS with the narrow window are queued.
+    /// Records that the SETTINGS frame with the reduced stream window is queued, and opens the connection window fully.
     pub(super) fn narrow(&mut self) {
         assert!(self.is_narrowing(), "the streams are narrowed at most once");
         self.width = Width::Narrow;
         self.connection_bytes = self.max_connection_bytes;
     }
 
-    /// Adapts a wide connection to its incomplete requests. Returns its new window, if that changes.
+    /// Adapts the connection window to the incomplete requests, while the stream windows are still wide. Returns the new connection window if it has changed.
     pub(super) fn update(&mut self, uploads: &Uploads) -> Option<u32> {
         if self.width != Width::Wide {
             return None;
         }
 
-        // A client that sends one request at a time is not the source of a burst.
+        // Narrow the stream windows if the executor sees a burst, but not for a client that sends one request at a time, which cannot be its source.
         if uploads.requests > 1 && uploads.executor_requests > MAX_WIDE_REQUESTS {
             self.width = Width::Narrowing;
             return None;
         }
 
-        // Each request needs its first frame to ask for admission.
+        // Allow one frame per request, because a request can ask for admission only after its first frame has arrived. Admitted requests get their remaining bytes too.
         let wanted_bytes =
             DEFAULT_BYTES as usize + uploads.requests * MAX_PAYLOAD_BYTES + uploads.missing_bytes;
         let bytes = wanted_bytes.min(self.max_connection_bytes as usize) as u32;
@@ -210,7 +199,7 @@ impl Windows {
 }
 
 impl Stall {
-    /// Returns true if [`Stall::update`] needs to know whether a ping is answered.
+    /// Returns true if a ping is outstanding, so that the caller must pass its state to [`Stall::update`].
     pub(super) fn awaits_answer(&self) -> bool {
         matches!(self.probe, Some(Probe::Sent { .. }))
     }
@@ -227,7 +216,7 @@ impl Stall {
         self.proven_ticks = self.proven_ticks.saturating_sub(1);
     }
 
-    /// Takes the state after a turn. `is_answered` says that the last ping has its answer.
+    /// Advances the detection at the end of a time slice, and returns the action to take, if any. `is_answered` is true if the last ping has been acknowledged.
     pub(super) fn update(
         &mut self,
         uploads: &Uploads,
@@ -235,7 +224,7 @@ impl Stall {
         now: Instant,
     ) -> Option<StallAction> {
         if self.proven_ticks > 0 {
-            // A steady load that just fits the budget is still a burst: its next request may have to wait.
+            // Remember the stall for as long as the burst lasts. A steady load that just fits the budget counts as a burst, because its next request may have to wait.
             let is_blocked = uploads.blocked_requests > 0;
             if is_blocked || uploads.requests > 1 && uploads.missing_bytes > 0 {
                 self.proven_ticks = PROVEN_TICKS;
@@ -248,6 +237,7 @@ impl Stall {
             return None;
         }
 
+        // Any progress of an admitted request restarts the detection.
         let last = std::mem::replace(&mut self.last, *uploads);
         let probe = match self.probe {
             Some(probe) if uploads.missing_bytes == last.missing_bytes => probe,
@@ -257,8 +247,7 @@ impl Stall {
             }
         };
 
-        // Waiting requests count only while a ping is on its way. New ones keep arriving at a
-        // stalled proxy from its other clients, and must not hide the stall.
+        // Bytes of waiting requests count as progress only while a ping is outstanding. A stalled proxy keeps forwarding new requests from its other clients, and those must not hide the stall.
         let has_arrivals = uploads.waiting_bytes > last.waiting_bytes;
         let (probe, action) = match probe {
             Probe::Due(due) if now < due => (Some(probe), None),
@@ -275,6 +264,7 @@ impl Stall {
         action
     }
 
+    /// Counts an acknowledged ping. Returns the next probe, or the action that resolves the stall once enough pings were quiet.
     fn count_answer(
         &mut self,
         is_quiet: bool,
@@ -297,7 +287,7 @@ mod tests {
     use super::*;
 
     const MIB: usize = 1 << 20;
-    /// One admitted request and one that waits.
+    /// The statistics of a connection with one admitted request and one that waits for admission.
     const MIXED: Uploads = Uploads {
         requests: 2,
         executor_requests: 2,
@@ -310,8 +300,7 @@ mod tests {
         Windows::new(&Limits::new(128 * MIB, 1))
     }
 
-    /// Runs a turn every 10 ms, and returns the time at which the waits end, within a minute. A ping
-    /// is answered at the time that `answer_ms` returns for it.
+    /// Updates a stall detector every 10 ms for up to a minute, and returns the time at which it reports a stall. `answer_ms` maps the time of a ping to the time of its acknowledgement.
     fn stall_ms(
         uploads: impl Fn(usize) -> Uploads,
         answer_ms: fn(usize) -> usize,

@@ -10,27 +10,25 @@ use serde_json::Value;
 use super::schema::describe;
 use crate::service::{Error, Method, Shape, TxnLimits};
 
-/// The most values in a message, for each operation that it may have. A parsed value needs far more
-/// memory than its text.
+/// The maximum number of JSON values in a message, per operation that a transaction may have. The limit is needed because a parsed value takes far more memory than its text.
 const VALUES_PER_OPERATION: usize = 32;
-/// The work of translating a message, in bytes that could be decompressed in that time: for each
-/// byte, and for the message.
+/// The cost of translating a JSON message, as (cost per byte, fixed cost per message). The unit is the time to decompress one byte of gzip.
 const WORK: (usize, usize) = (4, 4 << 10);
 
-/// See [`Decoder`](crate::rpc::client::codec::Decoder), which describes the methods.
+/// The request decoder for JSON. [`Decoder`](crate::rpc::client::codec::Decoder) documents the methods.
 pub(in crate::rpc::client) struct JsonDecoder {
     method: Method,
     limits: TxnLimits,
-    /// The size of the body, if the head states it.
+    /// The size of the body according to `Content-Length`, if that header is present.
     stated_bytes: Option<usize>,
-    /// The next message, once it is complete.
+    /// The next message, translated to protobuf, once it is complete.
     pub(in crate::rpc::client) message: Option<Bytes>,
-    /// The bytes that follow it, from the start of a message on.
+    /// The JSON text that is not translated yet. It always begins at the start of a message.
     buffer: BytesMut,
     scanner: Scanner,
 }
 
-/// Finds the end of a JSON object, and visits each byte once however the bytes arrive.
+/// Finds the end of a JSON object incrementally, so that each byte is scanned only once however the input is split.
 #[derive(Default)]
 struct Scanner {
     scanned_bytes: usize,
@@ -60,8 +58,7 @@ impl JsonDecoder {
         });
     }
 
-    /// As in etcd, a call with one message ignores what follows it, and takes an empty body for an empty
-    /// message.
+    /// Returns true if the next message is complete, and translates it. As in etcd, a call that takes one request ignores any bytes after it, and treats an empty body as an empty message.
     pub(in crate::rpc::client) fn is_complete(
         &mut self,
         has_ended: bool,
@@ -72,9 +69,11 @@ impl JsonDecoder {
             self.stated_bytes.filter(|_| is_only).unwrap_or(self.buffer.len()),
             self.max_json_bytes(),
         )?;
+
         if self.message.is_some() || is_only && !has_ended {
             return Ok(self.message.is_some());
         }
+
         let max_values = VALUES_PER_OPERATION * self.limits.all_operations();
         let Some(len) = self.scanner.find_end(&self.buffer, max_values)? else {
             if has_ended && !self.buffer.is_empty() {
@@ -83,13 +82,15 @@ impl JsonDecoder {
             self.message = is_only.then(Bytes::new);
             return Ok(has_ended);
         };
+
         *work_bytes += len * WORK.0 + WORK.1;
         let message = translate(self.method, &self.buffer[..len])?;
         self.check_size(message.len(), self.limits.message_bytes())?;
         self.message = Some(message);
+
         let rest = if is_only { &[] } else { self.buffer[len..].trim_ascii_start() };
         match rest.len() {
-            // The buffer of a large message is freed.
+            // Copy the shorter remainder, so that the buffer of a large message is freed.
             later_bytes if later_bytes < len => self.buffer = BytesMut::from(rest),
             later_bytes => self.buffer.advance(self.buffer.len() - later_bytes),
         }
@@ -111,7 +112,7 @@ impl JsonDecoder {
     }
 
     pub(in crate::rpc::client) fn missing_bytes(&self) -> usize {
-        // Nothing states the size of a message within a stream.
+        // The size of a message within a stream is unknown, and a complete message has no missing bytes.
         if self.method.row().shape == Shape::Duplex || self.message.is_some() {
             return 0;
         }
@@ -126,7 +127,7 @@ impl JsonDecoder {
         self.buffer.len() + self.message.as_ref().map_or(0, Bytes::len)
     }
 
-    /// Returns the largest message as JSON. Base64 adds a third.
+    /// Returns the maximum size of a message as JSON: 1.5 times the protobuf limit, since base64 alone adds a third.
     fn max_json_bytes(&self) -> usize {
         self.limits.message_bytes() / 2 * 3
     }
@@ -140,12 +141,14 @@ impl JsonDecoder {
     }
 }
 
+/// Translates the JSON request of `method` to its protobuf encoding. Unknown fields are ignored.
 fn translate(method: Method, json: &[u8]) -> Result<Bytes, Error> {
     let request = describe(method).input();
     let options = DeserializeOptions::new().deny_unknown_fields(false);
     let text = &mut serde_json::Deserializer::from_slice(json);
     let mut message = DynamicMessage::deserialize_with_options(request.clone(), text, &options);
-    // Only an escape can be a line break.
+
+    // Parsing may have failed on line breaks in base64, so retry without them. In JSON, a line break within a string needs a backslash.
     if message.is_err()
         && json.contains(&b'\\')
         && let Ok(mut value) = serde_json::from_slice(json)
@@ -156,7 +159,7 @@ fn translate(method: Method, json: &[u8]) -> Result<Bytes, Error> {
     Ok(message.map_err(|it| Error::MalformedMessage(it.to_string()))?.encode_to_vec().into())
 }
 
-/// Removes the line breaks from base64, as Go does. MIME and the program `base64` write them.
+/// Removes line breaks from all base64 fields in `value`. MIME encoders and the `base64` program write them, and Go's decoder, which etcd uses, ignores them.
 fn join_base64(value: &mut Value, kind: &Kind) {
     match (value, kind) {
         (Value::String(text), Kind::Bytes) => text.retain(|it| !matches!(it, '\r' | '\n')),
@@ -184,7 +187,10 @@ impl Scanner {
                 _ if self.is_escaped => self.is_escaped = false,
                 b'"' => self.is_in_string = !self.is_in_string,
                 _ if self.is_in_string => self.is_escaped = *byte == b'\\',
-                b'{' | b'[' => (self.depth, self.values) = (self.depth + 1, self.values + 1),
+                b'{' | b'[' => {
+                    self.depth += 1;
+                    self.values += 1;
+                }
                 b',' => self.values += 1,
                 b'}' | b']' if self.depth > 1 => self.depth -= 1,
                 b'}' | b']' if self.values > max_values => return Err(Error::RequestTooLarge),

@@ -1,14 +1,8 @@
-//! Turns the protobuf encoding of responses into JSON, a bounded amount at a time.
+//! Converts protobuf-encoded responses to JSON, a bounded amount at a time.
 //!
-//! The serializer of `prost-reflect` needs a whole message in memory, and a range can be as large as
-//! the store. So the encoder follows the descriptors through the encoded bytes. It relies on the
-//! service's encoding: defaults are omitted, the elements of a list are adjacent, and a part ends
-//! between two fields.
+//! The serializer of `prost-reflect` needs a whole message in memory, and a range can be as large as the store. So this encoder walks the encoded bytes, guided by the descriptors. It relies on how the service encodes: default values are omitted, the elements of a repeated field are adjacent, and a large response is divided into parts only between two fields.
 //!
-//! A message of a stream is one chunk, because some clients, such as etcd3gw, decode chunk by chunk.
-//! The service holds the budget for all its parts meanwhile. Only a revision beyond the budget for events
-//! takes several chunks, and logs a warning. A failure within a message closes the connection, or resets
-//! the stream of HTTP/2.
+//! Each message of a stream is sent as one HTTP chunk, because some clients, such as etcd3gw, decode chunk by chunk. The service holds the budget for all parts of the message meanwhile. Only a revision that exceeds the event budget takes several chunks, which logs a warning. A failure in the middle of a message closes the HTTP/1 connection, or resets the HTTP/2 stream.
 
 use std::collections::VecDeque;
 use std::fmt::Write;
@@ -25,33 +19,35 @@ use serde_json::Value;
 use super::schema::describe;
 use crate::service::{Encode, Method};
 
-/// Encodes with the vector instructions that this processor has.
+/// The base64 engine, which uses the SIMD instructions that this processor supports.
 pub(in crate::rpc::client) static BASE64: LazyLock<Simd> = LazyLock::new(|| Simd::standard(PAD));
 
-/// The size at which other chunks end, before the next element of a list.
+/// The target size of an output chunk, for messages that may take several chunks. A chunk ends only between the elements of a list.
 const CHUNK_BYTES: usize = 256 << 10;
 
+/// The response encoder for JSON.
 pub(in crate::rpc::client) struct JsonEncoder {
     message: MessageDescriptor,
-    /// Each message is a line, and the `result` of an object.
+    /// True for a streaming response, in which each message is one line of the form `{"result": ...}`.
     pub(in crate::rpc::client) is_stream: bool,
-    /// The size beyond which a message of a stream is divided after all.
+    /// The size above which a message of a stream is split into several chunks, although some clients expect one chunk per message.
     max_whole_bytes: usize,
-    /// A chunk has ended within the current message.
+    /// True if a chunk has ended in the middle of the current message.
     pub(in crate::rpc::client) is_divided: bool,
-    /// The rest of the last part.
+    /// The protobuf bytes of the last pushed part that are not converted yet.
     input: BytesMut,
-    /// The size of all parts so far.
+    /// The total size of all parts pushed so far.
     pushed_bytes: u64,
-    /// The unfinished messages, the outermost first.
+    /// The stack of JSON objects that are opened and not closed yet, outermost first.
     open: Vec<Object>,
-    /// The start of the next chunk.
+    /// The JSON text of the next chunk so far.
     text: String,
 }
 
+/// A protobuf message whose JSON object is opened and not closed yet.
 struct Object {
     message: MessageDescriptor,
-    /// The position at which its encoding ends.
+    /// The offset, within all input so far, at which the message's protobuf encoding ends.
     end: u64,
     last_field: Option<FieldDescriptor>,
 }
@@ -71,7 +67,7 @@ impl JsonEncoder {
         }
     }
 
-    /// Adds the next part, once the encoder [is empty](JsonEncoder::is_empty).
+    /// Adds the next part of a response. Call it only when the encoder [is empty](JsonEncoder::is_empty).
     pub(in crate::rpc::client) fn push(&mut self, part: impl Encode) {
         self.input = BytesMut::with_capacity(size_of::<u64>() + part.len_bytes());
         part.put(&mut self.input, |out, len| out.put_u64(len as u64));
@@ -82,7 +78,7 @@ impl JsonEncoder {
         self.input.is_empty()
     }
 
-    /// Encodes until the input is empty, or the chunks that it appends are large enough.
+    /// Converts input and appends the finished chunks to `chunks`, until the input is used up or about [`CHUNK_BYTES`] were appended.
     pub(in crate::rpc::client) fn fill(&mut self, chunks: &mut VecDeque<Bytes>) {
         let mut text = std::mem::take(&mut self.text);
         let mut filled_bytes = 0;
@@ -95,20 +91,22 @@ impl JsonEncoder {
                 self.put_field(&mut text);
             }
             self.end_objects(&mut text);
+
             if self.ends_chunk(text.len()) {
                 self.is_divided = !self.open.is_empty();
                 filled_bytes += text.len();
                 chunks.push_back(std::mem::take(&mut text).into());
             }
         }
+
         self.text = text;
         if self.is_empty() {
-            // An idle watch keeps no buffer.
+            // Free the input buffer, so that an idle watch holds no memory here.
             self.input = BytesMut::new();
         }
     }
 
-    /// Returns whether a chunk of `len_bytes` ends here. A small message is never divided.
+    /// Returns true if the current chunk, which has `len_bytes` so far, should end at this position. A small message is never split.
     fn ends_chunk(&self, len_bytes: usize) -> bool {
         let Some(object) = self.open.last() else { return true };
         if !self.is_stream || self.is_divided {
@@ -129,6 +127,7 @@ impl JsonEncoder {
         self.open.push(Object { message, end: self.position() + len, last_field: None });
     }
 
+    /// Closes every open object whose encoding ends at the current position.
     fn end_objects(&mut self, out: &mut String) {
         let position = self.position();
         while let Some(object) = self.open.pop_if(|object| object.end == position) {
@@ -139,13 +138,15 @@ impl JsonEncoder {
         }
     }
 
+    /// Converts the next field of the innermost open message. For a nested message, only opens its object.
     fn put_field(&mut self, out: &mut String) {
         let key = decode_varint(&mut self.input).expect("it is valid");
-        // The value, or its length.
+        // The field's value, or the length of its bytes if it is length-delimited.
         let number = match key & 7 == WireType::SixtyFourBit as u64 {
             true => self.input.get_u64_le(),
             false => decode_varint(&mut self.input).expect("it is valid"),
         };
+
         let object = self.open.last_mut().expect("a message is open");
         let written = match object.put_name((key >> 3) as u32, out) {
             Kind::Message(message) => return self.begin_object(message, number, out),
@@ -178,7 +179,7 @@ impl JsonEncoder {
 }
 
 impl Object {
-    /// Appends what precedes a value of the field with this number, and returns its type.
+    /// Appends the JSON that precedes a value of field `number`: a separator, and the field's name unless the value continues a list. Returns the field's type.
     fn put_name(&mut self, number: u32, out: &mut String) -> Kind {
         match &self.last_field {
             Some(list) if list.number() == number => {

@@ -1,4 +1,4 @@
-//! Encodes a failure as etcd's gateway does.
+//! Encodes errors as JSON, in the same format as etcd's gateway.
 
 use bytes::Bytes;
 use http::Response;
@@ -16,7 +16,7 @@ pub(in crate::rpc::client) fn stream_failure(code: Code, message: &str) -> Respo
     reply::head(reply::status_of(code), JSON, None).map(|()| error_line(code, message))
 }
 
-/// Returns the last message of a stream that has failed.
+/// Returns the final line of a failed stream, of the form `{"error": ...}`.
 pub(in crate::rpc::client) fn error_line(code: Code, message: &str) -> Bytes {
     format!("{{\"error\":{}}}\n", object(code, message)).into()
 }

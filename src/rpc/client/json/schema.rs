@@ -1,4 +1,4 @@
-//! Finds the message types of a method in the embedded descriptors.
+//! Looks up the request and response types of a method in the protobuf descriptors that are embedded in the binary.
 
 use std::sync::LazyLock;
 
@@ -17,7 +17,7 @@ pub(super) fn describe(method: Method) -> MethodDescriptor {
     found.expect("the protos declare each method")
 }
 
-/// Returns whether the response of a method is a sequence of lines.
+/// Returns true if the method streams its responses, which JSON sends as one line per message.
 pub(in crate::rpc::client) fn is_stream(method: Method) -> bool {
     describe(method).is_server_streaming()
 }

@@ -1,7 +1,6 @@
-//! Writes a page of keys as JSON. Its items have the form of the lines of `mokv export`.
+//! Writes one page of a key listing as JSON. Each item has the same form as a line of `mokv export`.
 //!
-//! JSON takes up to six bytes for one of a value, and no budget counts those. So the text is made in
-//! chunks, as fast as the client reads.
+//! JSON escaping can expand one byte of a value to six, and no budget covers that text. So it is produced in chunks, only as fast as the client reads.
 
 use base64::Engine as _;
 use bytes::Bytes;
@@ -9,19 +8,18 @@ use bytes::Bytes;
 use crate::rpc::client::json::BASE64;
 use crate::service::KeyList;
 
-/// The size at which a chunk ends, and the most bytes of a value that one step encodes. It is a
-/// multiple of 3, so that base64 pads only the last piece.
+/// The size at which an output chunk ends, and the maximum number of value bytes encoded in one step. It is a multiple of 3, so that base64 adds padding only at the end of a value.
 const PIECE_BYTES: usize = 12 << 10;
 
 pub(super) struct ListWriter {
     list: KeyList,
     text: String,
-    /// The text before the next item.
+    /// The separator to write before the next item: empty before the first item, and a comma afterwards.
     separator: &'static str,
     value: Option<OpenValue>,
 }
 
-/// The value of an item whose start is written.
+/// The unwritten remainder of the value of the current item.
 struct OpenValue {
     rest: Bytes,
     is_text: bool,
@@ -71,7 +69,7 @@ impl ListWriter {
     fn continue_value(&mut self, mut value: OpenValue) {
         let piece = &value.rest[..value.rest.len().min(PIECE_BYTES)];
         let written_bytes = if value.is_text {
-            // The piece may end within a character.
+            // The input may end in the middle of a UTF-8 character, so write only its valid prefix.
             let whole = piece.utf8_chunks().next().map_or("", |chunk| chunk.valid());
             self.put_escaped(whole);
             whole.len()
@@ -89,7 +87,7 @@ impl ListWriter {
         }
     }
 
-    /// Closes the last string of an item, and the item.
+    /// Appends the closing quote of the item's last string, its revision, and its closing brace.
     fn end_item(&mut self, revision: u64) {
         self.text += &format!(r#"","revision":{revision}}}"#);
     }

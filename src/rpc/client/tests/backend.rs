@@ -1,4 +1,4 @@
-//! A real service of one member. Tests delay and replace its answers by way of special keys.
+//! The backend for tests: a real service with one member. Special keys let a test delay or replace its responses.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -13,18 +13,18 @@ use crate::service::testing::Solo;
 use crate::service::{CallId, Error, Input, Limits, Output, Request, Response, Values};
 use crate::store::Version;
 
-/// Requests for this key are held until [`RELEASE`] is set.
+/// Requests for this key are held back until a request for the key [`RELEASE`] arrives.
 pub(super) const HELD: &str = "held";
-/// Setting this key passes all held requests on.
+/// A request for this key passes all held requests to the service.
 pub(super) const RELEASE: &str = "release";
 /// Setting this key makes the service drain.
 pub(super) const DRAIN: &str = "drain";
-/// While this key has a value, a list repeats it for ever.
+/// While this key has a value, a `List` call never ends, and repeats that value in every chunk.
 pub(super) const ENDLESS: &str = "endless";
-/// While this key has a value, such a list fails after its first chunk, and a watch is refused.
+/// While this key has a value, an endless `List` call fails after its first chunk, and a watch is rejected.
 pub(super) const BROKEN: &str = "broken";
 
-/// Reading one of these keys returns a counter, as text.
+/// Reading one of these keys returns a counter of the test backend, as decimal text.
 pub(super) const HELD_CALLS: &str = "counter/held";
 pub(super) const CHUNKS_SENT: &str = "counter/chunks";
 pub(super) const CLOSED_CALLS: &str = "counter/closed";

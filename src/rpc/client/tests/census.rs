@@ -14,7 +14,7 @@ pub(super) struct Census {
     ends: RefCell<Vec<(Method, CallEnd)>>,
 }
 
-/// The records of a [`Census`].
+/// The calls that a [`Census`] has recorded.
 pub(crate) struct Records {
     pub(crate) refused: usize,
     pub(crate) ends: Vec<(Method, CallEnd)>,

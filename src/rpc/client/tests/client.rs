@@ -1,4 +1,4 @@
-//! A low-level gRPC client, which shows header fields and can send invalid bytes.
+//! A low-level gRPC client for tests. It exposes headers and trailers, and can send invalid bytes.
 
 use std::future::poll_fn;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -13,9 +13,9 @@ use tokio::net::{TcpSocket, TcpStream};
 use super::super::grpc::framing::{Assembler, put_prefix};
 use crate::proto::api;
 
-/// Large, so that one unread stream does not block the others.
+/// The client's connection window. It is large, so that one unread stream does not block the other streams.
 const CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
-/// The default of HTTP/2.
+/// The client's default stream window, which is that of HTTP/2.
 const STREAM_WINDOW_BYTES: u32 = 65_535;
 
 #[derive(Clone)]
@@ -54,7 +54,7 @@ impl Client {
         Client::handshake(source, addr, STREAM_WINDOW_BYTES).await
     }
 
-    /// Connects with another window for each stream.
+    /// Connects with a custom flow-control window for each stream.
     pub(super) async fn connect_with_window(addr: SocketAddr, window_bytes: u32) -> Client {
         Client::handshake(Ipv4Addr::LOCALHOST.into(), addr, window_bytes).await
     }
@@ -71,13 +71,13 @@ impl Client {
             .await
             .unwrap();
         tokio::spawn(async move {
-            // The calls see the error, if there is one.
+            // Ignore a connection error here: the calls on the connection report it.
             let _ = connection.await;
         });
         Client { requests }
     }
 
-    /// Returns true if the server answers a call on a new connection, false if it closes it.
+    /// Returns true if the server responds to a call on a new connection, and false if it closes the connection.
     pub(super) async fn is_admitted(addr: SocketAddr) -> bool {
         let socket = TcpStream::connect(addr).await.unwrap();
         let Ok((requests, connection)) = h2::client::handshake(socket).await else {

@@ -1,4 +1,4 @@
-//! Tests that the frames and trailers of etcd's API are those of etcd.
+//! Tests that responses in etcd's API have the same frames and trailers as etcd's own responses.
 
 use bytes::Bytes;
 use h2::{RecvStream, SendStream};
@@ -41,7 +41,7 @@ impl Frames {
         frame
     }
 
-    /// Reads a message, and checks that it shares no frame, and has only one if it fits.
+    /// Reads one message. Checks that it shares no frame with another message, and that it takes only one frame if it fits in one.
     async fn message(&mut self) -> Vec<u8> {
         let mut message = self.next().await.to_vec();
         let whole_bytes = framed_bytes(&message);
@@ -57,7 +57,7 @@ impl Frames {
     }
 }
 
-/// Returns the requests for `count` watches of the keys below `k`.
+/// Returns the requests that create `count` watches on the prefix `k`.
 fn watches(count: usize) -> Vec<u8> {
     let create =
         WatchCreateRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
@@ -76,7 +76,7 @@ fn names(trailers: &HeaderMap) -> Vec<&str> {
 
 #[test]
 fn each_message_of_a_stream_has_its_own_frame() {
-    // Together, the events of one put exceed the buffer of `h2` and the cork.
+    // With this many watches, the events of one put exceed both the buffer of `h2` and the socket's send buffer.
     const WATCHES: usize = 40;
     with_server(|addr| async move {
         for agent in ["", "grpc-go/1.83.2"] {
@@ -86,7 +86,7 @@ fn each_message_of_a_stream_has_its_own_frame() {
                 assert!(watch.watch_response().await.created);
             }
 
-            // The store shares values from 4 KiB on. The last two sizes need several frames.
+            // Values of 4 KiB or more are shared with the store instead of copied. The last two sizes need several frames.
             for value_bytes in [1, 1_500, 3_000, 8_192, 16_300, 16_384, 20_000] {
                 put(&client, "k", value_bytes).await;
                 for _ in 0..WATCHES {
@@ -137,7 +137,7 @@ fn messages_pass_a_window_that_is_smaller_than_they_are() {
     with_server(|addr| async move {
         for window_bytes in [3, 100, 5_000] {
             let client = Client::connect_with_window(addr, window_bytes).await;
-            // A call first, so that the window applies.
+            // Make one call first, so that the server has applied the client's window setting.
             put(&client, "other", 0).await;
             let watch = Frames::open(&client, WATCH, "", watches(WATCHES)).await;
             let mut messages = Messages::new(watch.stream);

@@ -133,7 +133,7 @@ fn cancelled_calls_count_until_the_service_ends_them() {
     with_limits(Limits { buffer_bytes: 8195 << 10, ..Limits::default() }, |addr| async move {
         let client = Client::connect(addr).await;
         let round = 512;
-        // The first client is at its limit in the end.
+        // The first client will reach its limit of open calls, so the counters are read from another address.
         let other = Client::connect_from([127, 0, 0, 2].into(), addr).await;
         for rounds in 1..=4 {
             let mut calls = Vec::new();
@@ -164,7 +164,7 @@ fn unfinished_messages_are_kept_within_a_budget() {
         first.body.send_data(message.slice(..message.len() - 1), false).unwrap();
         let mut second = client.open("/api.KV/Set", &[]).await;
         second.body.send_data(message.slice(..message.len() - 1), false).unwrap();
-        // It waits for the first one, and no budget is left for what it has sent meanwhile.
+        // The second call must wait for the first one, and is rejected because no buffer budget is left for the bytes that it has already sent.
         let refused = second.answer().await;
         assert_eq!(refused.grpc_status(), RESOURCE_EXHAUSTED);
         // The first call still succeeds and then releases its part of the budget.

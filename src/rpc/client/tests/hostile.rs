@@ -1,4 +1,4 @@
-//! Tests of invalid clients and of too many clients.
+//! Tests of clients that send invalid data, and of the limits on connections and calls.
 
 use std::net::SocketAddr;
 
@@ -11,7 +11,7 @@ use super::{eventually, with_limits, with_server};
 use crate::prng::Prng;
 use crate::service::Limits;
 
-/// The start of a connection: the magic bytes and empty settings.
+/// The first bytes of an HTTP/2 client: the connection preface and an empty SETTINGS frame.
 pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
 async fn connect_and_send(addr: SocketAddr, bytes: &[u8]) -> TcpStream {
@@ -21,8 +21,7 @@ async fn connect_and_send(addr: SocketAddr, bytes: &[u8]) -> TcpStream {
     socket
 }
 
-/// Connects and waits until the server has answered the settings, so that the handshake is
-/// finished.
+/// Connects, and waits until the server has responded to the client's SETTINGS, so that the handshake is finished.
 async fn establish(addr: SocketAddr) -> TcpStream {
     let mut socket = connect_and_send(addr, PREFACE).await;
     let mut received = Vec::new();
@@ -121,7 +120,7 @@ fn the_client_with_the_most_connections_makes_room_for_others() {
     with_limits(limits, |addr| async move {
         let first = Client::connect(addr).await;
         let second = establish(addr).await;
-        // Neither of the two has been idle for long, so there is no room for a third one.
+        // Neither of this client's two connections has been idle for long, so its third one is rejected.
         see_it_close(connect_and_send(addr, b"").await).await;
         first.set("key", "value").await;
         let other = Client::connect_from([127, 0, 0, 2].into(), addr).await;
@@ -129,7 +128,7 @@ fn the_client_with_the_most_connections_makes_room_for_others() {
         see_it_close(second).await;
         assert_eq!(first.get("key").await.grpc_status(), 0);
         drop(other);
-        // The server notices the end of that connection some time later.
+        // Retry, because the server notices a closed connection only after a delay.
         while !Client::is_admitted(addr).await {}
     });
 }
@@ -202,10 +201,10 @@ fn a_flood_of_pings_ends_with_enhance_your_calm() {
                 }
             });
             let mut received = Vec::new();
-            // The end may be a reset, because the server does not read the rest of the flood.
+            // The read may fail with a TCP reset, because the server closes the socket without reading the rest of the flood.
             let _ = answers.read_to_end(&mut received).await;
             flood.await.unwrap();
-            // There is no GOAWAY if the client read too slowly for it.
+            // The GOAWAY frame is missing if the client read so slowly that the server could not send it.
             if let Some(goaway) = received.windows(9).rposition(|head| head == GOAWAY) {
                 break received[goaway + 16];
             }
@@ -220,7 +219,7 @@ fn responses_that_a_client_does_not_take_are_limited() {
     let limits = Limits { response_bytes: 200_000, ..Limits::default() };
     with_limits(limits, |addr| async move {
         let client = Client::connect(addr).await;
-        // A stream's window does not admit this value.
+        // This value is larger than a stream's flow-control window, so a response with it cannot be sent completely.
         client.set("key", vec![0; 70_000]).await;
         let mut unread = client.open("/api.KV/Get", &[]).await;
         unread.body.send_data(framed(&get_request("key")), true).unwrap();
@@ -238,10 +237,10 @@ fn a_client_that_reads_nothing_holds_its_lists_for_a_limited_time() {
     with_limits(limits, |addr| async move {
         let client = Client::connect(addr).await;
         client.set(ENDLESS, vec![0; 100 << 10]).await;
-        // The window of this stream stays closed.
+        // The client never reads this stream, so the list stalls on the stream's flow-control window.
         let mut unread = client.open("/api.KV/List", &[]).await;
         unread.body.send_data(framed(&()), true).unwrap();
-        // The windows of this one are as large as possible, so the list fills the socket.
+        // This second client has the largest possible windows, so its list stalls only when the socket is full.
         let mut frames = PREFACE[..24].to_vec();
         frames.extend(b"\0\0\x06\x04\0\0\0\0\0\0\x04\x7f\xff\xff\xff");
         frames.extend(b"\0\0\x04\x08\0\0\0\0\0\x7f\0\0\0");
@@ -263,7 +262,7 @@ fn a_connection_may_cancel_all_streams_that_it_may_open_and_no_others() {
         let frame = |number: u32| [&head[..], &(2 * number + 1).to_be_bytes(), payload].concat();
         Vec::from_iter((0..limits.max_streams).flat_map(frame))
     };
-    // POST, http, the path and the content type, in HPACK.
+    // The header block has POST, the scheme `http`, the path and the content type, in HPACK.
     let opens = to_all(1, 4, b"\x83\x86\x04\x0b/api.KV/Get\x0f\x10\x10application/grpc");
     let cancels = to_all(3, 0, &[0, 0, 0, 8]);
     with_limits(limits, |addr| async move {

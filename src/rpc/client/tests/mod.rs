@@ -1,4 +1,4 @@
-//! Tests of the server over a real socket, with plain clients of HTTP/2 and HTTP/1.
+//! Tests of the client port over a real socket, with low-level HTTP/2 and HTTP/1 clients.
 
 mod backend;
 mod census;
@@ -89,7 +89,7 @@ impl Server {
         self.stop_counting().0
     }
 
-    /// Does the same, and also returns the number of the server's allocations.
+    /// Stops the server, and returns the records of its observer and the number of allocations that the server made.
     fn stop_counting(self) -> (Records, u64) {
         drop(self.stop);
         self.executor.join().unwrap()
@@ -115,7 +115,7 @@ pub(crate) fn run<T>(story: impl Future<Output = T>) -> T {
         .block_on(async { tokio::time::timeout(PATIENCE, story).await.expect("the test hangs") })
 }
 
-/// Polls `counter` until its value is `wanted`.
+/// Polls the test backend's counter with the key `counter` until its value is `wanted`.
 async fn eventually(client: &Client, counter: &str, wanted: u64) {
     while client.counter(counter).await != wanted {
         tokio::task::yield_now().await;

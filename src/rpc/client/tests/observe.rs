@@ -1,4 +1,4 @@
-//! Tests of the observer. `Census::close` checks in all tests that every call ended.
+//! Tests of the events that calls report to the metrics observer. In addition, `Census::close` checks in every test that each call has ended.
 
 use super::super::CallEnd;
 use super::client::Client;

@@ -1,4 +1,4 @@
-//! Tests of pipelines.
+//! Tests of `mokv.v1.Pipeline`, the stream that carries many calls per message.
 
 use std::assert_matches;
 use std::collections::BTreeMap;
@@ -31,7 +31,7 @@ impl Pipe {
         Pipe { body: call.body, messages, limits: first.limits.unwrap() }
     }
 
-    /// Sends one message, whose calls have the ids from `first` on.
+    /// Sends one message with a call for each request. The calls get consecutive ids, starting at `first`.
     fn send(&mut self, first: u64, timeout_ms: u32, requests: impl IntoIterator<Item = Request>) {
         let call = |(id, request)| PipelineCall { id, timeout_ms, request: Some(request) };
         let calls = (first..).zip(requests).map(call).collect();
@@ -42,7 +42,7 @@ impl Pipe {
         PipelineResponse::decode(self.messages.next().await.expect("a message")).unwrap()
     }
 
-    /// Returns the next results, in their order.
+    /// Returns the next `count` results with their ids, in the order of arrival.
     async fn results(&mut self, count: usize) -> Vec<(u64, Response)> {
         let mut all = Vec::new();
         while all.len() < count {
@@ -53,14 +53,14 @@ impl Pipe {
         all
     }
 
-    /// Returns the ids and the status codes of the next results, by id.
+    /// Returns the ids and the status codes of the next `count` results, sorted by id.
     async fn codes(&mut self, count: usize) -> Vec<(u64, i32)> {
         let code = |it| if let Response::Status(status) = it { status.code } else { 0 };
         let codes = self.results(count).await.into_iter().map(|(id, it)| (id, code(it)));
         BTreeMap::from_iter(codes).into_iter().collect()
     }
 
-    /// Expects the last message, and returns the status of the stream.
+    /// Reads the server's final message, and returns the gRPC status of the stream.
     async fn end(mut self) -> u16 {
         assert_eq!(self.next().await, PipelineResponse { is_last: true, ..<_>::default() });
         let _has_ended = self.body.send_data(Bytes::new(), true);
@@ -108,7 +108,7 @@ fn each_method_is_served_and_a_bad_call_fails_alone() {
             };
             assert!(is_right, "{id}");
         }
-        // No request, a key that is no text, and a request that is cut short.
+        // Three invalid calls: one without a request, one whose key is not UTF-8, and one whose request is truncated.
         let bad =
             b"\0\0\0\0\x13\n\x02\x08\x01\n\x07\x08\x02\x1a\x03\n\x01\xff\n\x04\x08\x03\x1a\x09";
         pipe.body.send_data(Bytes::from_static(bad), false).unwrap();
@@ -229,7 +229,7 @@ fn a_drain_answers_the_begun_calls_and_says_that_no_other_began() {
         busy.send(1, 0, [set("late", 1)]);
         release.finish(framed(&SetRequest { key: RELEASE.into(), ..<_>::default() })).await;
         assert_eq!((busy.codes(1).await, busy.end().await), (vec![(0, 0)], 0));
-        // This client does not end its stream.
+        // The idle client never ends its side of the stream, and must still get a successful status.
         assert_eq!((idle.messages.next().await, idle.messages.grpc_status().await), (None, 0));
     });
     executor.join().unwrap();

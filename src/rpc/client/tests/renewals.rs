@@ -1,4 +1,4 @@
-//! Tests that renewals of leases do not depend on other requests.
+//! Tests that lease renewals are served even while other requests exhaust the budgets or are invalid.
 
 use std::io::Write;
 

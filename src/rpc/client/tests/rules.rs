@@ -1,4 +1,4 @@
-//! Runs the rules of overload over gRPC, over JSON on HTTP/2, and over JSON on HTTP/1.
+//! Tests that the overload limits and timeouts apply equally to gRPC, to JSON over HTTP/2, and to JSON over HTTP/1.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -29,7 +29,7 @@ enum Way {
 struct Begun {
     rest: Bytes,
     parts: tokio::sync::mpsc::UnboundedSender<(Bytes, bool)>,
-    /// The status code of gRPC, or `None` if the call is cut off.
+    /// The task that returns the call's gRPC status code, or `None` if the call is cut off.
     code: JoinHandle<Option<u16>>,
 }
 
@@ -41,7 +41,7 @@ fn on_each_way<S: Future<Output = ()>>(limits: Limits, story: impl Fn(Way, Socke
 }
 
 impl Way {
-    /// Sends the head of a put with a value of this size, on a new connection.
+    /// Opens a new connection, and sends only the headers of a put whose value has `value_bytes`.
     async fn begin_put(self, addr: SocketAddr, value_bytes: usize, timeout: &str) -> Begun {
         let put = pb::PutRequest {
             key: "k".into(),
@@ -164,7 +164,7 @@ fn a_request_over_the_limit_is_refused_before_it_is_sent() {
 #[test]
 fn a_large_request_that_stalls_gives_way_to_those_that_wait() {
     on_each_way(Limits { request_bytes: 90_000, ..Limits::default() }, |way, addr| async move {
-        // Each takes a third of the budget, and their address gets no more than three quarters.
+        // Each request takes a third of the request budget. One address gets at most three quarters, so a third request must wait.
         let first = way.begin_put(addr, 40_000, "1H").await.send(10_000);
         let second = way.begin_put(addr, 40_000, "1H").await.send(10_000);
         assert_eq!(way.put(addr, 10, "1H").await, Some(OK), "a small one needs no admission");
@@ -184,7 +184,7 @@ fn open_calls_are_charged_to_their_client() {
         while other == Some(OK) && !open.code.is_finished() {
             other = way.put(addr, 10, "1H").await;
         }
-        // The two may have reached the server in either order.
+        // The two calls may have reached the server in either order, so either may be the rejected one.
         assert!([other, open.finish().await].contains(&Some(EXHAUSTED)));
         while way.put(addr, 10, "1H").await != Some(OK) {
             yield_now().await;

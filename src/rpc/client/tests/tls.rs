@@ -8,7 +8,7 @@ use mokv_client::{Certificate, Client, ClientTlsConfig, Identity, Options};
 use super::*;
 use crate::rpc::tls::certificates::{Authority, PEER_NAME, local};
 
-/// Runs `story` against a server with the files in a directory and the changed settings.
+/// Runs `story` against a TLS server whose certificates are in a temporary directory. `change` adjusts the server's settings first.
 fn with_tls<S: Future<Output = ()>>(
     change: impl FnOnce(&mut (TlsConfig, Scheme)),
     story: impl FnOnce(SocketAddr, &Path, &Authority) -> S,

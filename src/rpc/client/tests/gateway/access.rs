@@ -1,4 +1,4 @@
-//! Tests of TLS, and of the rules for browsers.
+//! Tests of the gateway with TLS, and of its checks of requests from browsers.
 
 use std::fs;
 use std::io::BufReader;
@@ -102,7 +102,7 @@ fn the_key_exchange_is_post_quantum_or_else_the_cheapest_that_the_client_offers(
             let builder = ClientConfig::builder_with_provider(provider.into());
             let builder = builder.with_protocol_versions(&[version]).unwrap();
             let mut config = builder.with_root_certificates(roots.clone()).with_no_client_auth();
-            // The hello takes several records.
+            // Small fragments make the ClientHello span several TLS records.
             config.max_fragment_size = Some(64);
             let tls = ClientConnection::new(config.into(), server.addr.ip().into()).unwrap();
             let socket = StreamOwned::new(tls, connect(&server).socket.into_inner());
@@ -112,7 +112,7 @@ fn the_key_exchange_is_post_quantum_or_else_the_cheapest_that_the_client_offers(
             let tls = &client.socket.get_ref().conn;
             let chosen = tls.negotiated_key_exchange_group().unwrap();
             assert_eq!(chosen.name(), expected.name(), "{version:?}, {offered:?}");
-            // A client sends a key share only for its first group.
+            // A client sends a key share only for its first group, so the server needs a HelloRetryRequest to choose another one.
             let has_retried =
                 tls.handshake_kind() == Some(HandshakeKind::FullWithHelloRetryRequest);
             assert_eq!(has_retried, version == &TLS13 && offered[0].name() != expected.name());

@@ -1,4 +1,4 @@
-//! Tests of the forms of requests and responses.
+//! Tests of the JSON format of the gateway's requests and responses.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! A low-level HTTP/1.1 client, which shows chunks and can send invalid bytes.
+//! A low-level HTTP/1.1 client for tests. It exposes the chunks of a response, and can send invalid bytes.
 
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::TcpStream;
@@ -40,7 +40,7 @@ impl<S: Read + Write> Client<S> {
         self.request(&format!("POST /v3/{path}"), &[], body)
     }
 
-    /// Reads a head, and returns the status and the length of the body.
+    /// Reads the response headers, and returns the HTTP status and the `Content-Length`, if any.
     pub(super) fn head(&mut self) -> (u16, Option<usize>) {
         let status = self.line().split(' ').nth(1).expect("a response").parse().unwrap();
         let headers = std::iter::repeat_with(|| self.line()).take_while(|line| !line.is_empty());
@@ -54,7 +54,7 @@ impl<S: Read + Write> Client<S> {
         (len > 0).then_some(chunk)
     }
 
-    /// Reads a chunk, which must be one message.
+    /// Reads one HTTP chunk, which must contain exactly one JSON message.
     pub(super) fn message(&mut self) -> Value {
         self.chunk().unwrap().strip_suffix('\n').unwrap().parse().unwrap()
     }
@@ -72,7 +72,7 @@ impl<S: Read + Write> Client<S> {
         body.parse().unwrap()
     }
 
-    /// Reads an error, and returns its status and its code.
+    /// Reads an error response, and returns its HTTP status and its gRPC code.
     pub(super) fn failure(&mut self) -> (u16, u64) {
         let (status, body) = self.response();
         assert!(body.len() < 4096, "an error quotes little of its request");

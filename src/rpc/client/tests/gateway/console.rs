@@ -1,4 +1,4 @@
-//! Tests of the console's files, and of the calls that exist for it.
+//! Tests of the web console's files, and of the API calls that were added for the console.
 
 use std::fs;
 use std::path::Path;
@@ -6,7 +6,7 @@ use std::path::Path;
 use super::*;
 use crate::rpc::client::console::FILES;
 
-/// Returns the head and the body of the response to a request.
+/// Sends a request, and returns the headers and the body of its response.
 pub(super) fn fetch(server: &Server, target: &str, headers: &[&str]) -> (String, String) {
     let headers = [headers, &["Connection: close"]].concat();
     let response = connect(server).request(target, &headers, "").rest();

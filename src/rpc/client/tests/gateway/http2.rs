@@ -30,7 +30,7 @@ async fn post(
     (response.await.unwrap(), stream)
 }
 
-/// Reads up to the end of a line or of the body.
+/// Reads one JSON message, which ends at a line break or at the end of the body.
 async fn message(response: &mut Response<RecvStream>) -> Value {
     let body = response.body_mut();
     let mut json = Vec::new();

@@ -1,8 +1,8 @@
-//! Tests of budgets, timeouts, disconnects and the shutdown.
+//! Tests of the gateway's budgets and timeouts, and of disconnects and the shutdown.
 
 use super::*;
 
-/// Sends the head of a put, and waits until the server reads its body.
+/// Sends the headers of a put, and waits until the server starts to read its body.
 fn begin_put(server: &Server, len: usize) -> Client {
     let mut client = connect(server);
     client.send(&format!("POST /v3/kv/put HTTP/1.1\r\nContent-Length: {len}\r\n"));

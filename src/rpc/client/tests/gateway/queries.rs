@@ -1,4 +1,4 @@
-//! Tests of the queries of `/kv/KEY`. `service/tests/plain_keys.rs` has those that need control of time.
+//! Tests of the query parameters of `/kv/KEY`. The tests that must control time are in `service/tests/plain_keys.rs`.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;

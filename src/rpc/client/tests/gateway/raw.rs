@@ -1,4 +1,4 @@
-//! Tests of `/kv/KEY`. `make curl` adds real servers, users and the audit log.
+//! Tests of `/kv/KEY`. `make curl` also tests it with real servers, users and the audit log.
 
 use std::net::Shutdown;
 
@@ -44,7 +44,7 @@ fn a_key_is_decoded_once_and_never_normalised() {
 fn preconditions_decide_each_method() {
     let server = Server::start(Limits::default());
     let mut client = connect(&server);
-    // `#` is the key's last tag. A row has the status of a read, and whether a missing key passes.
+    // In the headers, `#` stands for the key's latest ETag. Each row also has the expected status of a read, and whether the precondition holds for a missing key.
     for (headers, read, passes_missing) in [
         ("Accept: */*", 200, true),
         ("If-Match: *", 200, false),
