@@ -1,4 +1,4 @@
-//! The exit codes for scripts and the error messages for people.
+//! The error type of the `mokv` commands, their exit codes, and the functions that print messages to stderr.
 
 use std::fmt::Display;
 use std::io::{self, Write};
@@ -23,11 +23,11 @@ pub enum Exit {
     Usage = 2,
     /// The key has no value, or there is no such member, lease or quota.
     NotFound = 3,
-    /// No member served the call in time, or the outcome of a write is unknown. Stderr says which.
+    /// No member served the call in time, or the outcome of a write is unknown. The message on stderr says which.
     Unavailable = 4,
     /// The call needs a user, or the name or the password is wrong.
     Unauthenticated = 5,
-    /// The user lacks the right to make the call.
+    /// The user lacks the permission to make the call.
     Denied = 6,
 }
 
@@ -54,7 +54,7 @@ pub(crate) enum CliError {
     /// The call failed or got no response.
     #[error("{0}{hint}", hint = hint(.0))]
     Client(#[from] ClientError),
-    /// Something other than a key or a lease is missing.
+    /// Something other than a key, a lease or a quota is missing, such as a member.
     #[error("{0}")]
     Missing(String),
     /// The cluster has no lease with this id.
@@ -69,10 +69,10 @@ pub(crate) enum CliError {
     /// An argument, a variable or the config file is invalid.
     #[error("{0}")]
     Usage(String),
-    /// The work failed; the text says what to do.
+    /// The command failed. The text is the whole message, including what to do.
     #[error("{0}")]
     Failed(String),
-    /// Another error, with advice that is printed whole.
+    /// Another error, with advice appended. A long `cause` is truncated when printed, but `advice` never is.
     #[error("{cause}{advice}")]
     Advised { exit: Exit, cause: String, advice: String },
     /// Standard input or output failed.
@@ -95,7 +95,7 @@ macro_rules! note {
     ($($text:tt)+) => { $crate::cli::exit::tell(&format!("mokv: {}", format_args!($($text)+))) };
 }
 
-/// Writes `mokv: warning: TEXT` to stderr, as a warning of the journal.
+/// Writes `mokv: warning: TEXT` to stderr. Under systemd, the line has the warning priority.
 macro_rules! warning {
     ($($text:tt)+) => {
         $crate::cli::exit::tell_at(
@@ -118,7 +118,7 @@ impl CliError {
         CliError::Stream { stream: "stdout", source }
     }
 
-    /// Appends what to do. A long cause is cut, but advice is not: its command may have a key of any length.
+    /// Appends `remedy` to the error as advice. Unlike the cause, advice is never truncated, because it may contain a command to paste, with a key of any length.
     pub(crate) fn advising(self, remedy: impl Display) -> CliError {
         let (exit, cause, advice) = self.parts();
         CliError::Advised { exit, cause, advice: format!("{advice}; {remedy}") }
@@ -132,7 +132,7 @@ impl CliError {
         }
     }
 
-    /// Gives a denial the advice for a command that no permission for keys allows.
+    /// If this is a permission error, adds the advice to use a user with the role root. For commands that no key permission allows.
     pub(crate) fn needing_root(self) -> CliError {
         match self {
             CliError::Client(error) if is_denied_to_user(&error) => {
@@ -168,24 +168,23 @@ impl Exit {
     }
 }
 
-/// Writes a line to stderr as it is. Most messages use [`note!`] or [`warning!`].
+/// Writes a line to stderr without the `mokv:` prefix. Most messages use [`note!`] or [`warning!`] instead.
 pub(crate) fn tell(text: &str) {
     tell_at(Level::INFO, text);
 }
 
-/// Does the same with this level in the journal.
+/// Like [`tell`], with `level` as the line's priority in the systemd journal.
 pub(crate) fn tell_at(level: Level, text: &str) {
     advise(level, text, "");
 }
 
-/// Writes [printable] lines to stderr, and then advice that is never cut. Ignores a failed write, on which
-/// `eprintln!` panics.
+/// Writes `text`, made [printable] and possibly truncated, and then the whole of `advice` to stderr. Unlike `eprintln!`, it does not panic if the write fails.
 pub(crate) fn advise(level: Level, text: &str, advice: &str) {
     let lines = printable(text) + &printable_whole(advice) + "\n";
     let _unread = io::stderr().write_all(&journal::with_level(level, lines.into_bytes()));
 }
 
-/// Warns if this build is too slow to be judged by.
+/// Prints a note if this is an unoptimised build, whose speed would be misleading.
 pub(crate) fn tell_if_unoptimised() {
     if env!("OPT_LEVEL") == "0" {
         note!(
@@ -195,7 +194,7 @@ pub(crate) fn tell_if_unoptimised() {
     }
 }
 
-/// Returns the advice that the client library cannot give, because it does not know the commands.
+/// Returns advice to append to a client error. It names `mokv` commands and flags, so it cannot come from the client library.
 fn hint(error: &ClientError) -> &'static str {
     match error {
         _ if error.is_unauthenticated() => "; give a valid --user and its password",
@@ -212,7 +211,7 @@ fn hint(error: &ClientError) -> &'static str {
     }
 }
 
-/// Returns whether a role is missing. A certificate that is not an administrator's is a plain failure.
+/// Returns whether the call was denied because the user lacks a role or permission. A denial because the certificate is not an administrator's does not count.
 fn is_denied_to_user(error: &ClientError) -> bool {
     error.is_permission_denied() && !error.is_not_admin()
 }

@@ -1,4 +1,4 @@
-//! Writes the large files of commands, so that a failure leaves the old ones intact, and others can use the disk.
+//! Writes the large output files of commands, such as backups and exports. A file is replaced atomically, so a failure leaves the old one intact, and is synced in steps, so that other writers can still use the disk.
 
 mod verdict;
 
@@ -19,18 +19,18 @@ use super::exit::{CliError, failed, warning};
 use super::quoting::shown;
 pub(super) use verdict::{Shortfall, Verdict};
 
-/// The bytes between two flushes of a [`Paced`] file.
+/// The number of bytes written between two syncs of a [`Paced`] file.
 const FLUSH_BYTES: usize = 8 << 20;
-/// The start and the end of the name of a file that is being written.
+/// The prefix and the suffix of the temporary name of a file that is being written.
 const PART: (&str, &str) = ("mokv-", ".part");
-/// Stands between the name of a file that was set aside and its number. A job that deletes `*.mokv` spares it.
+/// Separates a kept file's original name from its number, as in `FILE.kept-1`. A cleanup job that deletes `*.mokv` therefore skips the file.
 const KEPT: &str = ".kept-";
-/// Ends the name of the one file that was last set aside without a proven loss.
+/// The suffix of the last old file that was set aside because a data loss was suspected, but not proven.
 const PREVIOUS: &str = ".previous";
-/// The most bytes of a name that remain before [`KEPT`] or [`PREVIOUS`]. File systems allow 255 in all.
+/// The length to which a file name is shortened before [`KEPT`] or [`PREVIOUS`] is appended. File systems allow 255 bytes in total.
 const MAX_KEPT_NAME_BYTES: usize = 235;
 
-/// A file that is flushed in steps. The flush of a gigabyte holds up all other writes to the disk for seconds.
+/// A file that is synced every few megabytes while it is written. Syncing a gigabyte at once would stall all other writes to the disk for seconds.
 pub(super) struct Paced<F> {
     pub(super) file: F,
     unflushed_bytes: usize,
@@ -56,12 +56,11 @@ impl<F: Borrow<File>> Write for Paced<F> {
     }
 }
 
-/// Returns the regular file that `path` leads to, or would create. Returns `None` for anything that a
-/// rename must not replace: a device, a pipe, or an open file such as `/dev/stdout`.
+/// Follows symlinks from `path`, and returns the regular file that it names or would create. Returns `None` for anything that must not be replaced by a rename: a device, a pipe, or an open descriptor such as `/dev/stdout`.
 pub(super) fn regular_target(path: &Path) -> io::Result<Option<PathBuf>> {
     let mut path = path.to_owned();
     loop {
-        // The kernel refuses circles of links, and those of other users in shared directories.
+        // `metadata` fails on a symlink cycle, and on another user's link in a shared directory, so this loop follows neither.
         match path.metadata() {
             Ok(found) if !found.is_file() => return Ok(None),
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
@@ -72,7 +71,7 @@ pub(super) fn regular_target(path: &Path) -> io::Result<Option<PathBuf>> {
     }
 }
 
-/// Lets `write` fill a new file that only its owner can read, and then renames it to `path`, durably.
+/// Replaces `path` atomically and durably: `write` fills a temporary file that only its owner can read, which is then renamed to `path`.
 pub(super) fn replace<T>(
     path: &Path,
     write: impl FnOnce(&NamedTempFile) -> Result<T, CliError>,
@@ -80,8 +79,9 @@ pub(super) fn replace<T>(
     replace_or_keep(path, write, |_, _, _| Verdict::Overwrite)
 }
 
-/// Does what [`replace`] does, but first renames the old file and warns, if the [`Verdict`] of `judge` says so.
-/// That function gets the paths of the old file and of the complete new one, and the result of `write`.
+/// Like [`replace`], but may first rename the old file, with a warning, instead of overwriting it.
+///
+/// `judge` makes that decision. It gets the paths of the old file and of the complete new one, and the result of `write`.
 pub(super) fn replace_or_keep<T>(
     path: &Path,
     write: impl FnOnce(&NamedTempFile) -> Result<T, CliError>,
@@ -96,19 +96,18 @@ pub(super) fn replace_or_keep<T>(
 
     set_aside(path, || judge(path, part.path(), &result)).map_err(failed)?;
     part.persist(path).map_err(|error| failed(error.error))?;
-    // A directory may be writable and not readable.
+    // Skip the directory sync if the directory cannot be opened: it may be writable but not readable.
     File::open(dir).map_or(Ok(()), |dir| dir.sync_all()).map_err(failed)?;
     Ok(result)
 }
 
-/// Returns what changes when a regular file is replaced. Returns `None` for a link: replacing that leaves its
-/// target as it is.
+/// Returns the inode and modification time of a regular file, which change when it is replaced. Returns `None` for a symlink, because replacing a link does not destroy its target.
 pub(super) fn version_of(path: &Path) -> Option<(u64, Option<SystemTime>)> {
     let metadata = path.symlink_metadata().ok().filter(fs::Metadata::is_file)?;
     Some((metadata.ino(), metadata.modified().ok()))
 }
 
-/// Renames the file at `path` and warns, unless it is missing or may be overwritten.
+/// Renames the file at `path` and prints a warning, unless the file is missing or `judge` allows overwriting it.
 fn set_aside(path: &Path, judge: impl Fn() -> Verdict) -> io::Result<()> {
     while let Some(judged) = version_of(path) {
         let (reason, is_permanent) = match judge() {
@@ -117,7 +116,7 @@ fn set_aside(path: &Path, judge: impl Fn() -> Verdict) -> io::Result<()> {
             Verdict::Keep(reason) => (reason, true),
         };
 
-        // Another command may have set the judged file aside meanwhile. Its new file must not replace that one.
+        // A concurrent command may have set the checked file aside and written a new one. Decide again, or the new file would be renamed over the one that was just saved.
         if version_of(path) != Some(judged) {
             continue;
         }
@@ -136,7 +135,7 @@ pub(super) fn previous_of(path: &Path) -> PathBuf {
     with_suffix(path, PREVIOUS)
 }
 
-/// Appends `suffix` to the name of a file, which is shortened if it leaves no room for that.
+/// Appends `suffix` to the name of a file, and first shortens the name if the result would be too long.
 fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let name = path.file_name().unwrap_or_default().as_bytes();
     let name = OsStr::from_bytes(&name[..name.len().min(MAX_KEPT_NAME_BYTES)]);
@@ -152,14 +151,14 @@ fn rename_to_previous(path: &Path) -> io::Result<Option<PathBuf>> {
     match fs::rename(path, &previous) {
         Ok(()) => Ok(Some(previous)),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        // A directory, or a file of another user, has that name. That must not stop the schedule.
+        // The name may be taken by a directory or by another user's file. Use another name rather than fail a scheduled backup.
         Err(_) => rename_to_kept(path),
     }
 }
 
 /// Renames a file to the first free `NAME.kept-N`. Returns `None` if another command has just renamed it.
 fn rename_to_kept(path: &Path) -> io::Result<Option<PathBuf>> {
-    // An empty file reserves the name. Not all file systems have links, or a rename that replaces nothing.
+    // Reserve the name by creating an empty file. Hard links and `RENAME_NOREPLACE` are not available on all file systems.
     let mut number = 1u64;
     let kept = loop {
         let kept = with_suffix(path, &format!("{KEPT}{number}"));
@@ -171,7 +170,7 @@ fn rename_to_kept(path: &Path) -> io::Result<Option<PathBuf>> {
     };
 
     let Err(error) = fs::rename(path, &kept) else { return Ok(Some(kept)) };
-    // Over NFS, a rename can fail after it has taken effect.
+    // Over NFS, a rename can report an error although it took effect. The reserved file is then no longer empty.
     if kept.metadata()?.len() > 0 {
         return Ok(Some(kept));
     }
@@ -179,7 +178,7 @@ fn rename_to_kept(path: &Path) -> io::Result<Option<PathBuf>> {
     if error.kind() == ErrorKind::NotFound { Ok(None) } else { Err(error) }
 }
 
-/// Returns whether [`replace_or_keep`] has given a file this name: to write it, or to set it aside.
+/// Returns whether `name` is one that [`replace_or_keep`] creates: a temporary file, or an old file that was set aside.
 pub(super) fn is_part_or_kept(name: &OsStr) -> bool {
     let name = name.to_string_lossy();
     let is_kept = name.trim_end_matches(|it: char| it.is_ascii_digit()).ends_with(KEPT);
@@ -195,12 +194,12 @@ pub(super) fn in_temporary_directory(error: io::Error) -> io::Error {
     io::Error::other(format!("cannot write in {} (TMPDIR): {error}", shown(dir)))
 }
 
-/// Returns a path that names the same file in any working directory, for a printed command.
+/// Returns `path` as an absolute path if possible, so that a suggested command works in any directory.
 pub(super) fn absolute(path: &Path) -> PathBuf {
     std::path::absolute(path).unwrap_or_else(|_| path.to_owned())
 }
 
-/// Returns an error that names a file.
+/// Returns an error whose message is `PATH: PROBLEM`.
 pub(super) fn about(path: &Path, problem: impl Display) -> CliError {
     failed!("{}: {problem}", shown(path))
 }

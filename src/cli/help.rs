@@ -1,4 +1,4 @@
-//! Helps to find a command: groups them in `mokv --help`, and knows the verbs of other programs.
+//! Helps users find a command: groups the commands in `mokv --help`, and suggests the right one for the verbs and flags of etcdctl, shells and Redis.
 
 use std::ffi::OsString;
 
@@ -27,8 +27,7 @@ const GROUPS: [(&str, &str); 8] = [
     ("Other", "completion version"),
 ];
 
-/// Commands, each with its names in shells and in Redis. By spelling, `rm` is closest to `remove`,
-/// which removes a member.
+/// Commands, each with its equivalents in shells and in Redis. Without this, clap would suggest the closest spelling, such as `remove` for `rm`, which removes a member rather than a key.
 const SYNONYMS: [(&str, &[&str]); 5] = [
     ("delete", &["rm", "rmdir", "unlink", "unset"]),
     ("get", &["cat", "exists"]),
@@ -39,8 +38,7 @@ const SYNONYMS: [(&str, &[&str]); 5] = [
 
 const USE_ETCDCTL: &str = "etcdctl has this, and works with mökv";
 
-/// Words of etcdctl and removed flags, the commands that they follow (empty for any), and the tip. The first match
-/// counts.
+/// Tips for etcdctl's commands and flags, and for flags that `mokv` no longer has. Each row has the unknown words, the `mokv` commands to which it applies (empty for all), and the tip. The first matching row is used.
 #[rustfmt::skip]
 const ETCDCTL: &[(&str, &str, &str)] = &[
     ("list remove", "member", "`mokv servers` lists members, and `mokv leave` or `mokv remove` removes one"),
@@ -67,16 +65,16 @@ const ETCDCTL: &[(&str, &str, &str)] = &[
     ("--command-timeout --dial-timeout", "", "use --timeout"),
     ("--insecure-skip-tls-verify --insecure-transport", "", "give --cacert for TLS, and --tls-server-name if the certificate lacks the host"),
     ("--keepalive-time --keepalive-timeout --discovery-srv --debug", "", USE_ETCDCTL),
-    // The bare command would remove the member at each restart of its pod.
+    // Do not suggest just dropping the flag: as a preStop hook, a plain `mokv leave` would remove the member at each restart of its pod.
     ("--if-scaled-down", "leave", "use `mokv pre-stop` as the hook of a pod"),
 ];
 
-/// Replaces the list of commands by [`GROUPS`]. clap has headings only for flags. `-h` omits the
-/// server's options, which would push the commands off the screen.
+/// Replaces clap's flat list of commands by the groups in [`GROUPS`], because clap has headings only for flags. `-h` omits the server's options, which would push the commands off the screen.
 pub(super) fn grouped(program: Command) -> Command {
     let header = program.get_styles().get_header();
     let literal = program.get_styles().get_literal();
     let width = program.get_subcommands().map(|it| it.get_name().len()).max().unwrap_or(0);
+
     let mut template = "{about-with-newline}\n{usage-heading} {usage}\n\n".to_owned();
     for (heading, names) in GROUPS {
         template += &format!("{header}{heading} commands:{header:#}\n");
@@ -89,6 +87,7 @@ pub(super) fn grouped(program: Command) -> Command {
         }
         template += "\n";
     }
+
     program
         .mut_subcommands(|command| command.hide(true))
         .mut_args(|option| option.hide_short_help(true))
@@ -98,7 +97,7 @@ pub(super) fn grouped(program: Command) -> Command {
         .help_template(template + "{all-args}{after-help}")
 }
 
-/// Suggests the command that `verb` stands for, if `error` is about that word.
+/// If `error` reports `verb` as an unknown command and [`SYNONYMS`] has it, suggests the equivalent command.
 pub(super) fn with_synonym(mut error: clap::Error, verb: &str) -> clap::Error {
     if error.get(ContextKind::InvalidSubcommand) == Some(&ContextValue::String(verb.to_owned()))
         && let Some((name, _)) = SYNONYMS.iter().find(|it| it.1.contains(&&*verb.to_lowercase()))
@@ -108,7 +107,7 @@ pub(super) fn with_synonym(mut error: clap::Error, verb: &str) -> clap::Error {
     error
 }
 
-/// Replaces the guess by spelling with a tip, if `error` is about a word of etcdctl.
+/// If `error` is about a command or flag of etcdctl, replaces clap's spelling-based suggestion with a tip.
 pub(super) fn with_tip_for_etcdctl(mut error: clap::Error, words: &[OsString]) -> clap::Error {
     let is_unknown =
         matches!(error.kind(), ErrorKind::UnknownArgument | ErrorKind::InvalidSubcommand);
@@ -125,7 +124,7 @@ pub(super) fn with_tip_for_etcdctl(mut error: clap::Error, words: &[OsString]) -
         ETCDCTL.iter().find(|(known, verbs, _)| has(known, word) && fits(verbs))
     };
 
-    // Before a word that is no command, a client's flag counts as an unknown flag of the server, or of `member`.
+    // If the command is unknown, clap first complains of a client flag before it, as unknown to the server or to `member`. Look for the real cause among all words.
     let lacks_command = verb.starts_with('-') || verb == "member";
     let row = match &*unknown {
         "--endpoints" | "--cacert" | "--cert" | "--key" | "--user" if lacks_command => {
@@ -133,6 +132,7 @@ pub(super) fn with_tip_for_etcdctl(mut error: clap::Error, words: &[OsString]) -
         }
         word => tip_for(word),
     };
+
     if let Some((.., tip)) = row {
         for guess in
             [ContextKind::SuggestedArg, ContextKind::SuggestedSubcommand, ContextKind::Usage]

@@ -1,7 +1,6 @@
-//! Builds the HTTP clients of the commands, and decides which certificates they trust.
+//! Builds the HTTPS clients of the commands (for buckets, Kubernetes and a member's HTTP paths), and decides which certificates they trust.
 //!
-//! `openssl req -x509` marks a self-signed certificate as a CA, and rustls refuses a server with one even
-//! if it is in the trusted file. ureq takes no other verifier, so this file adds TLS to its connections.
+//! `openssl req -x509` marks a self-signed certificate as a CA, and rustls rejects such a server certificate even if it is in the trusted file. ureq does not accept a custom verifier, so this module adds its own TLS layer to ureq's connections.
 
 use std::io::{Read, Write};
 use std::path::PathBuf;
@@ -28,12 +27,11 @@ use ureq::unversioned::transport::{
 use crate::cli::quoting::shown;
 use crate::server::{crypto_provider, pem, server_verifier};
 
-/// The lists of CAs of Debian and of Red Hat.
+/// The paths of the system CA bundle on Debian and on Red Hat.
 const SYSTEM_CAS: [&str; 2] =
     ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt"];
 
-/// Returns an agent that trusts the file of a variable or of the system, or else the built-in CAs, as
-/// the image needs.
+/// Returns an agent that trusts the CA bundle named by `AWS_CA_BUNDLE` or `SSL_CERT_FILE`, or else the system's. Without either, as in the container image, it trusts the built-in CAs.
 pub(super) fn agent(config: ConfigBuilder<AgentScope>) -> Result<ureq::Agent, String> {
     let given = ["AWS_CA_BUNDLE", "SSL_CERT_FILE"].into_iter().filter_map(std::env::var_os);
     let system = SYSTEM_CAS.into_iter().map(PathBuf::from).filter(|path| path.exists());
@@ -75,7 +73,7 @@ pub(super) fn with_tls(
     ureq::Agent::with_parts(config.build(), tcp.chain(tls), DefaultResolver::default())
 }
 
-/// Accepts a chain to a trusted certificate, or a trusted certificate itself.
+/// Accepts a server certificate that chains to a trusted one, or that is itself in the trusted bundle.
 #[derive(Debug)]
 struct BundleVerifier {
     chains: Arc<WebPkiServerVerifier>,
@@ -95,7 +93,7 @@ impl ServerCertVerifier for BundleVerifier {
         if chained.is_ok() || !self.trusted.contains(first) {
             return chained;
         }
-        // The verifier of mökv's clients checks the name, dates and usage of such a certificate.
+        // The certificate itself is trusted. Reuse the verifier of mökv's clients, which still checks its name, dates and key usage.
         let body = BASE64_STANDARD.encode(first);
         let own = format!("-----BEGIN CERTIFICATE-----\n{body}\n-----END CERTIFICATE-----\n");
         let pinned = server_verifier(own.as_bytes()).map_err(rustls::Error::General)?;
@@ -125,7 +123,7 @@ impl ServerCertVerifier for BundleVerifier {
     }
 }
 
-/// Begins TLS on the connections for `https` URLs.
+/// A ureq connector that wraps the connections for `https` URLs in TLS.
 #[derive(Debug)]
 struct Https {
     tls: Arc<ClientConfig>,
@@ -146,12 +144,14 @@ impl<Plain: Transport> Connector<Plain> for Https {
             }
             plain => return Ok(plain.map(Either::A)),
         };
+
         let host = to.uri.host().unwrap_or_default().trim_matches(['[', ']']);
         let host = self.server_name.as_deref().unwrap_or(host).to_owned();
         let name = host.try_into().map_err(|_| ureq::Error::Tls("the host name is invalid"))?;
         let mut tls = ClientConnection::new(self.tls.clone(), name)?;
         socket.set_timeout(to.timeout);
         tls.complete_io(&mut socket)?;
+
         let buffers =
             LazyBuffers::new(to.config.input_buffer_size(), to.config.output_buffer_size());
         Ok(Some(Either::B(Session { tls: StreamOwned::new(tls, socket), buffers })))
@@ -165,7 +165,7 @@ struct Session {
 
 impl std::fmt::Debug for Session {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        // The buffers have credentials.
+        // Omit the buffers, which may contain credentials.
         f.write_str("Session")
     }
 }

@@ -1,4 +1,4 @@
-//! Generates the tables in docs/reference/. Fails if they are stale, or if a link of the manual leads nowhere.
+//! Tests that generate the tables in docs/reference/ from the code. They fail if a checked-in page is stale, or if a link in the manual is broken.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -19,7 +19,7 @@ use crate::server::{
     Api, CallError, CallOutcome, Code, EXIT_DISK_FAILED, EXIT_DUPLICATE, all_metrics,
 };
 
-/// The line of a page after which everything is generated.
+/// The marker line of a page. Everything after it is generated.
 const MARK: &str =
     "<!-- Generated from here on: UPDATE_DOCS=1 cargo test --bin mokv cli::manual -->\n";
 
@@ -72,7 +72,7 @@ fn the_page_of_errors_is_current() {
 
 #[test]
 fn the_page_of_metrics_is_current() {
-    // A metric is in the first section that has a prefix of its name.
+    // Each metric goes into the first section that lists a prefix of its name.
     const SECTIONS: [(&str, &[&str]); 7] = [
         ("Consensus", &["mokv_raft_", "mokv_peer_", "mokv_foreign_", "mokv_slow"]),
         ("Calls", &["mokv_rpc_", "mokv_capacity_"]),
@@ -145,7 +145,7 @@ fn reasons() -> String {
     format!("\n## Reasons\n\n{head}\n{}", rows.concat())
 }
 
-/// Returns the table of the messages that differ in etcd's API.
+/// Returns the table of the errors that have a different message in etcd's API.
 fn etcd_messages() -> String {
     let mut by_message: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for error in CallError::examples() {
@@ -230,7 +230,7 @@ fn section(command: &Command) -> String {
             false => format!("\n{}\n", cell(paragraph)),
         };
     }
-    // An example may have empty lines.
+    // Merge adjacent code blocks: an example with blank lines was split into several paragraphs above.
     text.replace("```\n\n```text\n", "\n")
 }
 

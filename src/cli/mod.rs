@@ -1,39 +1,37 @@
 //! Parses the command line and runs the command.
 //!
 //! ```text
-//!   mokv [serve]            runs a server                   serve.rs
-//!   mokv etcd               runs one with etcd's flags      etcd.rs
-//!   mokv doctor             checks if a server can start    doctor.rs
-//!   mokv dev                runs a local cluster            dev/
-//!   mokv get|set|...        makes one call to a cluster     kv.rs, members.rs, with mokv-client
-//!   mokv incr|edit          changes a value in place        incr.rs, edit.rs
-//!   mokv list|export|import reads or writes many keys       list.rs, export.rs
-//!   mokv push|pull          keeps settings as files         files/
-//!   mokv history            prints the versions of a key    history.rs, with past.rs for `--from`
-//!   mokv undo               puts keys back after a mistake  undo/
-//!   mokv watch|lease|ttl    follows keys, or expires them   watch.rs, lease.rs
-//!   mokv lock|elect         runs a command under a lock     lock.rs
-//!   mokv status             judges the health of a cluster  status.rs
-//!   mokv top|du             finds the load and the memory   top.rs, du.rs
-//!   mokv snapshot           saves and restores backups      snapshot.rs
-//!   mokv archive            keeps and reads an archive      archive.rs
-//!   mokv mirror             moves an application here       mirror/
-//!   mokv migrate            checks and freezes etcd         migrate/
-//!   mokv recover            replaces a lost majority        recover.rs
-//!   mokv resume             undoes the stop by a force      resume.rs
-//!   mokv upgrade finish     closes the way back             upgrade.rs
-//!   mokv tls                makes certificates              tls.rs
-//!   mokv user|role|auth     manages access control          access/
-//!   mokv quota              limits prefixes                 quota.rs
-//!   mokv check              checks each endpoint            check.rs
-//!   mokv bench              measures a cluster              bench/
-//!   mokv seccomp-profile    prints a profile for containers seccomp.rs
-//!   mokv pre-stop           is the preStop hook of a pod    pre_stop.rs, kubernetes.rs
+//!   mokv [serve]             runs a server                          serve.rs
+//!   mokv etcd                runs a server with etcd's flags        etcd.rs
+//!   mokv doctor              checks whether a server can start      doctor.rs
+//!   mokv dev                 runs a local cluster                   dev/
+//!   mokv get|set|...         makes one call to a cluster            kv.rs, members.rs
+//!   mokv incr|edit           changes a value in place               incr.rs, edit.rs
+//!   mokv list|export|import  reads or writes many keys              list.rs, export.rs
+//!   mokv push|pull           syncs keys with files                  files/
+//!   mokv history             prints the versions of a key           history.rs, past.rs
+//!   mokv undo                reverts unwanted writes                undo/
+//!   mokv watch|lease|ttl     watches keys, or manages their expiry  watch.rs, lease.rs
+//!   mokv lock|elect          runs a command under a lock            lock.rs
+//!   mokv status              checks the health of a cluster         status.rs
+//!   mokv top|du              shows what causes load or uses memory  top.rs, du.rs
+//!   mokv snapshot            saves and restores backups             snapshot.rs
+//!   mokv archive             writes and reads a continuous archive  archive.rs
+//!   mokv mirror              replicates keys from another cluster   mirror/
+//!   mokv migrate             prepares etcd for in-place migration   migrate/
+//!   mokv recover             recovers from the loss of a majority   recover.rs
+//!   mokv resume              unfences a member after a recovery     resume.rs
+//!   mokv upgrade finish      finalizes an upgrade                   upgrade.rs
+//!   mokv tls                 issues certificates                    tls.rs
+//!   mokv user|role|auth      manages access control                 access/
+//!   mokv quota               limits the size of key prefixes        quota.rs
+//!   mokv check               tests each endpoint with a write       check.rs
+//!   mokv bench               benchmarks a cluster                   bench/
+//!   mokv seccomp-profile     prints a profile for containers        seccomp.rs
+//!   mokv pre-stop            is the preStop hook of a pod           pre_stop.rs, kubernetes.rs
 //! ```
 //!
-//! These files are in `commands/`. They share `config/` for the settings of a server, `client/` for
-//! the options of a client, `input/` for what people type, `quoting.rs` for that input in messages, `archive/` for
-//! archives, `https.rs` for HTTP clients, and `process/` for signals and children.
+//! These files are in `commands/`. They share `config/` for the settings of a server, `client/` for the options of a client, `input/` for parsing user input, `quoting.rs` for quoting that input in messages, `archive/` for archives, `https.rs` for HTTP clients, and `process/` for signals and child processes.
 //!
 //! Verbs and flags follow etcdctl where it has them. Results go to stdout. Everything else goes to
 //! stderr, one line per error. `exit.rs` defines the exit codes.
@@ -230,6 +228,7 @@ enum Command {
 }
 
 impl Command {
+    /// Returns whether the command's calls need the role root, so that a permission error should advise that role.
     fn needs_root(&self) -> bool {
         matches!(
             self,
@@ -261,12 +260,15 @@ pub fn main() -> Exit {
     {
         return Exit::report(Err(exit::CliError::Usage(problem)));
     }
+
     if let Some(flags) = etcd::arguments(&words) {
         return Exit::report(etcd::run(flags));
     }
+
     if let Err(problem) = arguments::check_passwords(&syntax, &words) {
         return Exit::report(Err(exit::CliError::Usage(problem)));
     }
+
     match parse(syntax, words) {
         Ok(cli) if cli.command.as_ref().is_some_and(Command::needs_root) => {
             Exit::report(run(cli).map_err(exit::CliError::needing_root))
@@ -312,10 +314,11 @@ fn syntax() -> Syntax {
 
 fn run(cli: Cli) -> Result<(), exit::CliError> {
     use Command::{Etcd, SeccompProfile, Serve};
-    // These commands have handlers of their own.
+    // A server and `seccomp-profile` install their own signal handlers.
     if !matches!(cli.command, None | Some(Serve(_) | Etcd { .. } | SeccompProfile(_))) {
         signals::end_as_init()?;
     }
+
     match cli.command {
         None => serve::run(cli.serve),
         Some(Command::Serve(args)) => serve::run(args),

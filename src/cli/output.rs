@@ -27,7 +27,7 @@ pub(crate) enum Format {
     Json,
 }
 
-/// Writes results. Returns an error if a write fails, instead of a panic.
+/// Writes a command's results. Unlike `println!`, it returns an error if a write fails, rather than panicking.
 pub(crate) struct Printer<W> {
     out: W,
 }
@@ -79,7 +79,7 @@ impl<W: Write> Printer<W> {
         Ok(())
     }
 
-    /// Writes `rows` as a table or as lines with tabs, or else `json`.
+    /// Writes `rows` as a table or as tab-separated lines, or writes `json`, depending on `format`.
     pub(crate) fn rows<const N: usize>(
         &mut self,
         format: Format,
@@ -100,7 +100,7 @@ impl<W: Write> Printer<W> {
     }
 }
 
-/// Lets `write` print to stdout, and flushes that.
+/// Calls `write` with a printer to stdout, and then flushes the printer.
 pub(crate) fn print_with(
     write: impl FnOnce(&mut Printer<BufWriter<StdoutLock<'static>>>) -> Result<(), CliError>,
 ) -> Result<(), CliError> {
@@ -124,7 +124,7 @@ pub(crate) fn print_rows<const N: usize>(
     print_with(|out| out.rows(format, header, rows.into_iter(), json))
 }
 
-/// Returns a bar on stderr, which is only visible in a terminal.
+/// Returns a callback that draws a progress bar on stderr. The bar is hidden unless stderr is a terminal.
 pub(crate) fn progress() -> impl Progress {
     let style = ProgressStyle::with_template("{msg} {bar:40} {bytes} of {total_bytes}, {eta} left");
     let bar = ProgressBar::new(0).with_style(style.expect("the template is valid"));
@@ -173,7 +173,7 @@ pub(crate) fn printed(
     String::from_utf8(bytes).expect("the answer is text")
 }
 
-/// [Escapes](escape) a value but for its line feeds, tabs and backslashes, and ends its last line.
+/// [Escapes](escape) a value for a terminal, but keeps line feeds, tabs and backslashes. The result always ends in a line feed.
 pub(crate) fn for_terminal(value: &[u8]) -> String {
     format!("{}\n", escape_except(value.trim_suffix(b"\n"), "\n\t\\"))
 }

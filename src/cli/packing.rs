@@ -1,4 +1,4 @@
-//! Unpacks gzipped input, and names the other kinds of packed files, which would otherwise pass for damaged ones.
+//! Handles compressed input files. Decompresses gzip, and recognizes other formats (tar, zip, xz and so on) so that the error says how to unpack them instead of calling them corrupt.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
@@ -11,15 +11,15 @@ use super::exit::CliError;
 use super::file::{about, absolute};
 use super::quoting::{shell_word, shown};
 
-/// The size of the header of a tar file, whose magic number comes last.
+/// How many leading bytes are read to detect a format. This is the size of a tar header, whose magic number has the largest offset.
 const FRONT_BYTES: u64 = 512;
 
-/// A kind of packed file.
+/// A compression or container format, such as gzip or tar.
 struct Packing {
     name: &'static str,
     /// The offset of the magic number, and its bytes.
     magic: (usize, &'static [u8]),
-    /// Unpacks the file `{FILE}` into the empty directory `{DIR}`.
+    /// The shell command that unpacks the file `{FILE}` into the empty directory `{DIR}`.
     command: &'static str,
 }
 
@@ -54,13 +54,13 @@ impl Packing {
     }
 }
 
-/// Opens a regular file, if it is gzipped.
+/// Opens `path` if it is a regular, gzipped file.
 pub(super) fn open_gzipped(path: &Path) -> Option<BufReader<File>> {
     let mut file = BufReader::new(open_regular(path)?);
     is_gzip(&mut file).then_some(file)
 }
 
-/// Copies a stream that errors call `name` to a temporary file, and unpacks it if it is gzipped.
+/// Copies `stream` to a temporary file, and decompresses it if it is gzipped. `name` identifies the stream in errors.
 pub(super) fn copy(name: &Path, mut stream: impl BufRead) -> Result<NamedTempFile, CliError> {
     let copy = NamedTempFile::new().and_then(|mut copy| {
         if is_gzip(&mut stream) {
@@ -82,23 +82,23 @@ pub(super) fn copy(name: &Path, mut stream: impl BufRead) -> Result<NamedTempFil
     })
 }
 
-/// Returns the error for a regular file, if it is packed.
+/// Returns an error that explains how to unpack `path`, if it is a regular file in a known compression format.
 ///
-/// The first bytes of a valid input may resemble a magic number, so ask only after the input was refused.
+/// Call this only after the file has failed to parse, because the first bytes of a valid input may resemble a magic number.
 pub(super) fn refusal(path: &Path) -> Option<CliError> {
     let has_tar = |file| TAR.begins(&front_of(MultiGzDecoder::new(file)));
     let packing = if open_gzipped(path).is_some_and(has_tar) { TAR_GZ } else { packing_of(path)? };
     Some(advise(path, &packing, true))
 }
 
-/// Returns the error for the input `name`, if its [`copy`] is still packed.
+/// Returns an error that explains how to unpack the input `name`, if its temporary copy at `copy` is still compressed.
 pub(super) fn refusal_of_copy(name: &Path, copy: &Path) -> Option<CliError> {
     let packing = packing_of(copy)?;
     let is_file = name != Path::new("-") && name.is_file();
     if is_file { refusal(name) } else { Some(advise(name, &packing, false)) }
 }
 
-/// Returns the reason why a save or an export keeps the file at its path, if that is packed. Neither writes such a file.
+/// Returns a reason not to overwrite `path` if it is compressed. Backups and exports are never written compressed, so the user must have put it there.
 pub(super) fn reason_to_keep(path: &Path) -> Option<String> {
     let packing = packing_of(path)?;
     Some(format!("it is packed with {}, and may be a backup", packing.name))
@@ -110,13 +110,13 @@ fn packing_of(path: &Path) -> Option<Packing> {
 }
 
 fn advise(name: &Path, packing: &Packing, is_file: bool) -> CliError {
-    // A new directory keeps the command from overwriting a file, and the keys from other users.
+    // Suggest a new, private directory, so that unpacking neither overwrites a file nor exposes the keys to other users.
     let mut dirs = (1..).map(|number| format!("unpacked-{number}"));
     let dir = dirs
         .find(|dir| Path::new(dir).symlink_metadata().is_err())
         .expect("the numbers do not end");
 
-    // tar takes the start of a relative path with a colon for a host.
+    // Use an absolute path, because tar would read a relative path with a colon as `HOST:FILE`.
     let (first, file) = if is_file {
         ("", shell_word(absolute(name)))
     } else {
@@ -130,7 +130,7 @@ fn advise(name: &Path, packing: &Packing, is_file: bool) -> CliError {
     about(name, problem)
 }
 
-/// Opens no pipe, which would wait for a writer.
+/// Opens `path` only if it is a regular file. Opening a named pipe would block until it has a writer.
 fn open_regular(path: &Path) -> Option<File> {
     if path.is_file() { File::open(path).ok() } else { None }
 }
@@ -139,7 +139,7 @@ fn is_gzip(stream: &mut impl BufRead) -> bool {
     stream.fill_buf().is_ok_and(|front| GZIP.begins(front))
 }
 
-/// Returns the first bytes that can be read.
+/// Returns up to [`FRONT_BYTES`] leading bytes of `input`. After a read error, returns the bytes read so far.
 fn front_of(input: impl Read) -> Vec<u8> {
     let mut front = Vec::new();
     let _damaged = input.take(FRONT_BYTES).read_to_end(&mut front);

@@ -1,13 +1,12 @@
-//! Puts the user's input into messages, and into the commands that messages advise.
+//! Quotes user input for messages, and builds the shell commands that messages suggest.
 //!
 //! ```text
 //!   quote(key)                    "a\x1b[2J"             a value within a sentence
-//!   shown(path)                   dir/a\x1b[2J           a path, or the error of a library
+//!   display_name(path)            dir/a\x1b[2J           a path, or the error of a library
 //!   client.advice("delete")...    mokv delete 'a b' --endpoints=b:8400
 //! ```
 //!
-//! An input may be megabytes long and have any bytes, so the first two escape it and cut it. A
-//! command is never cut: a shorter prefix would select other keys.
+//! An input may be megabytes long and contain any bytes, so the first two functions escape and truncate it. A suggested command is never truncated: a shortened prefix would select other keys.
 
 use std::borrow::Cow;
 use std::ffi::{OsStr, OsString};
@@ -18,14 +17,14 @@ use bytes::Bytes;
 
 use crate::escape::{escape, escape_except};
 
-/// The most bytes of an input that a message shows.
+/// The longest input, in bytes, that a message shows in full.
 const MAX_INPUT_BYTES: usize = 256;
-/// The longest line of a message that is printed whole, apart from its advice.
+/// The longest line of a message that is printed in full. Appended advice has no limit.
 const MAX_LINE_BYTES: usize = 4096;
-/// The most bytes that remain of the start of a longer text. Half as many remain of its end.
+/// The maximum number of bytes kept from the start of a truncated text. Half as many are kept from its end.
 const MAX_START_BYTES: usize = 512;
 
-/// Text, bytes or a path.
+/// User input that can be quoted in a message: text, bytes or a path.
 pub(crate) trait Input {
     fn as_input(&self) -> &[u8];
 }
@@ -51,34 +50,33 @@ impl<T: Input + ?Sized> Input for &T {
     }
 }
 
-/// Returns an input for a message: [escaped](escape), and without its middle if it is long.
+/// Formats an input for a message: [escapes](escape) it, and omits its middle if it is long.
 pub(crate) fn shown(input: impl Input) -> String {
     shortened(input.as_input(), MAX_INPUT_BYTES, "")
 }
 
-/// Does the same, and adds double quotes.
+/// Like [`shown`], with double quotes around the input.
 pub(crate) fn quote(input: impl Input) -> String {
     format!("\"{}\"", shown(input).replace('"', "\\\""))
 }
 
-/// Returns a message with short lines and without controls. It may have text of a server or a library, which
-/// quote their input in ways of their own.
+/// Escapes the control characters in a whole message, and shortens overlong lines. The message may include text from a server or a library, which did not pass through [`shown`].
 pub(crate) fn printable(message: &str) -> String {
     let lines = message.split('\n').map(|line| shortened(line.as_bytes(), MAX_LINE_BYTES, "\t\\"));
     Vec::from_iter(lines).join("\n")
 }
 
-/// Does the same, but cuts nothing.
+/// Like [`printable`], but never shortens the text.
 pub(crate) fn printable_whole(advice: &str) -> Cow<'_, str> {
     escape_except(advice.as_bytes(), "\n\t\\")
 }
 
-/// Keeps the start and the end: a path ends with its file, and an error with its remedy.
+/// Escapes `bytes`, except the characters in `kept`, and omits the middle if they exceed `limit`. The end is kept because it has a path's file name, or an error's remedy.
 fn shortened(bytes: &[u8], limit: usize, kept: &str) -> String {
     if bytes.len() <= limit {
         return escape_except(bytes, kept).into_owned();
     }
-    // A character of UTF-8 has at most three bytes after its first.
+    // Move back to the start of a UTF-8 character, which has at most three continuation bytes.
     let boundary = |at: usize| (at - 3..=at).rfind(|at| bytes[*at] & 0xc0 != 0x80).unwrap_or(at);
     let start_bytes = MAX_START_BYTES.min(limit / 2);
     let cut = boundary(start_bytes);
@@ -88,10 +86,9 @@ fn shortened(bytes: &[u8], limit: usize, kept: &str) -> String {
     format!("{start}[... {} bytes ...]{end}", resumed - cut)
 }
 
-/// A command that the user can paste into a shell. Messages print it between backticks.
+/// A command that a message suggests, quoted so that the user can paste it into a shell. Messages print it between backticks.
 ///
-/// A command that calls a cluster begins with `ClientArgs::advice`. Otherwise it would act on the cluster
-/// of the reader's variables. The default has no program, and prints only its arguments.
+/// Start a command that calls a cluster with `ClientArgs::advice`. Otherwise it would act on whichever cluster the user's environment names. The `Default` value has no program, and prints only its arguments.
 #[derive(Clone, Debug, Default)]
 #[must_use]
 pub(crate) struct Advice {
@@ -102,7 +99,7 @@ pub(crate) struct Advice {
     cluster: Vec<Word>,
 }
 
-/// A quoted argument.
+/// A shell-quoted argument of a suggested command.
 #[derive(Clone, Debug)]
 enum Word {
     Flag(String),
@@ -110,13 +107,12 @@ enum Word {
 }
 
 impl Advice {
-    /// Begins a command that calls no cluster. `verb` may have several words, as in `archive prune`.
+    /// Starts a `mokv` command without any options for a cluster. `verb` may have several words, as in `archive prune`.
     pub(crate) fn local(verb: &'static str) -> Advice {
         Advice { start: format!("mokv {verb}"), ..Advice::default() }
     }
 
-    /// Begins a command of etcdctl with these options of its cluster. etcdctl refuses a flag whose variable
-    /// is set, so the command replaces such a variable instead.
+    /// Starts an etcdctl command with these connection options. etcdctl rejects a flag whose `ETCDCTL_*` variable is also set, so in that case the command overrides the variable instead.
     pub(super) fn of_etcdctl(verb: &'static str, options: &[(&'static str, OsString)]) -> Advice {
         let mut advice = Advice { start: format!("etcdctl {verb}"), ..Advice::default() };
         for (name, value) in options {
@@ -130,10 +126,10 @@ impl Advice {
         advice.selecting_cluster()
     }
 
-    /// Adds a key, a path or a name.
+    /// Adds a positional argument, such as a key, a path or a name.
     pub(crate) fn operand(mut self, operand: impl Input) -> Advice {
         let bytes = operand.as_input();
-        // A typographic dash before the name of a flag is refused, except after `--`.
+        // An operand that starts with a dash must follow `--`. That includes typographic dashes, which `mokv` would reject as a mistyped flag.
         let is_mark = |first: char| !first.is_ascii() && !first.is_alphanumeric();
         let resembles_flag = matches!(bytes, [b'-', _, ..])
             || str::from_utf8(bytes).is_ok_and(|text| text.starts_with(is_mark));
@@ -169,7 +165,7 @@ impl Advice {
         number.into_iter().fold(self, |advice, number| advice.number(name, number))
     }
 
-    /// Moves the options so far to the end of the command, where they disturb the reader least.
+    /// Marks the options added so far as connection options. They are printed last, so that the verb and its operands are read first.
     pub(super) fn selecting_cluster(mut self) -> Advice {
         self.cluster.append(&mut self.words);
         self
@@ -195,14 +191,13 @@ impl fmt::Display for Advice {
     }
 }
 
-/// Quotes a word for a shell. Characters that are unsafe on a terminal need `$'...'`, which has the same
-/// escapes as [`escape`].
+/// Quotes a word for a shell. A word with characters that are unsafe on a terminal is written as `$'...'`, which has the same escapes as [`escape`].
 pub(crate) fn shell_word(word: impl Input) -> String {
     let word = word.as_input();
     let is_printable = |text: &&str| escape_except(word, "\\") == *text;
     match str::from_utf8(word).ok().filter(is_printable).map(shlex::try_quote) {
         Some(Ok(quoted)) => quoted.into_owned(),
-        // A shell without `$'...'` would end the word at `\'`, and run the rest.
+        // Write `'` as `\x27`. A shell that does not support `$'...'` would end the word at `\'`, and execute the rest.
         _ => format!("$'{}'", escape(word).replace('\'', "\\x27")),
     }
 }

@@ -1,4 +1,4 @@
-//! Makes the clients of a command, and the runtime on which they run.
+//! Creates the cluster clients that a `mokv` command uses, and the single-threaded runtime on which they run.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use mokv_client::{Client, Credentials, Options};
 use super::files::TlsFiles;
 use crate::cli::exit::{CliError, failed};
 
-/// The settings of a client.
+/// The endpoints, options, TLS files and credentials from which a command creates its clients.
 #[derive(Clone)]
 pub(crate) struct Connector {
     pub(super) endpoints: Vec<String>,
@@ -17,7 +17,7 @@ pub(crate) struct Connector {
 }
 
 impl Connector {
-    /// Returns a client that calls one member. With no other to try, each step may take the whole timeout.
+    /// Returns a client that calls only the member at `endpoint`. There is no other member to fail over to, so connecting and each attempt may take the whole timeout.
     pub(crate) fn only_at(&self, endpoint: &str) -> Result<Client, CliError> {
         let mut options = Options { discover: false, ..self.options.clone() };
         options.try_timeout = options.timeout;
@@ -26,7 +26,7 @@ impl Connector {
         self.client_at(vec![endpoint.to_owned()], options)
     }
 
-    /// Returns a client that has connections of its own. Needs a runtime.
+    /// Returns a new client that shares no connections with other clients. Must be called inside a tokio runtime.
     pub(crate) fn client(&self) -> Result<Client, CliError> {
         self.client_at(self.endpoints.clone(), self.options.clone())
     }
@@ -39,7 +39,7 @@ impl Connector {
         client(endpoints, options, self.tls.clone(), self.credentials.clone())
     }
 
-    /// Runs `work` on this thread, with a client that has connections of its own.
+    /// Runs `work` to completion on this thread, with a new client that shares no connections with other clients.
     pub(crate) fn run<T>(
         self,
         work: impl AsyncFnOnce(Client) -> Result<T, CliError>,
@@ -48,7 +48,7 @@ impl Connector {
     }
 }
 
-/// Refuses endpoints that have a user, and perhaps a password. Messages and printed commands show endpoints.
+/// Rejects endpoints of the form `USER[:PASSWORD]@HOST`. Endpoints appear in error messages and suggested commands, which would leak the password.
 pub(super) fn without_password(endpoints: &str) -> Result<String, &'static str> {
     if endpoints.contains('@') {
         return Err("an endpoint has an @; write HOST:PORT, and give the user with --user");
@@ -56,7 +56,7 @@ pub(super) fn without_password(endpoints: &str) -> Result<String, &'static str> 
     Ok(endpoints.to_owned())
 }
 
-/// Returns a client that follows the changes of its files.
+/// Creates a client. It rereads the TLS files for each connection, so it picks up renewed certificates.
 pub(crate) fn client(
     endpoints: Vec<String>,
     options: Options,
@@ -85,7 +85,7 @@ pub(super) fn on_this_thread<T>(
 ) -> Result<T, CliError> {
     let runtime = event_loop()?;
     let result = runtime.block_on(work);
-    // A DNS lookup of another member may still block a thread.
+    // Do not wait for blocking tasks: one may still be stuck in the DNS lookup of a member that was not needed.
     runtime.shutdown_background();
     result
 }

@@ -1,4 +1,4 @@
-//! Finds the cluster that the variables of etcdctl or of etcd name, for a client without endpoints.
+//! Derives client options from the environment variables of etcdctl (`ETCDCTL_*`) or of an etcd server (`ETCD_*`), for a command that was started without endpoints. Sources further left take precedence:
 //!
 //! ```text
 //!   endpoints   ETCDCTL_ENDPOINTS            >  a client URL of ETCD_*   >  127.0.0.1:2379
@@ -16,12 +16,12 @@ use crate::server::{Address, ListenAddr, Network, Scheme, certificates};
 
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:2379";
 
-/// The options of a client that follow from these variables.
+/// The client options derived from `ETCDCTL_*` and `ETCD_*` environment variables.
 #[derive(Default)]
 pub(super) struct Found {
     /// Separated by commas.
     pub(super) endpoints: String,
-    /// Names the variables from which the endpoints come.
+    /// The variables that supplied the endpoints, as text for messages.
     pub(super) source: &'static str,
     pub(super) cacert: Option<PathBuf>,
     /// A certificate and its key.
@@ -30,7 +30,7 @@ pub(super) struct Found {
     pub(super) password: Option<String>,
 }
 
-/// Returns the options that `env` has, or `None` if it names no cluster. `given` replaces the endpoints.
+/// Returns the client options in `env`, or `None` if `env` names no cluster. `given` overrides the endpoints in `env`.
 ///
 /// # Errors
 /// When the endpoints depend on `ETCD_*` variables that are invalid.
@@ -45,6 +45,7 @@ pub(super) fn find(
     };
     let cacert = of_etcdctl("CACERT").map(PathBuf::from);
     let user = of_etcdctl("USER");
+
     let server =
         (!variables(env).is_empty()).then(|| plan_of(&[], env).map(|it| it.settings.network));
     let (endpoints, source) = match (given.or(of_etcdctl("ENDPOINTS")), &server) {
@@ -55,14 +56,16 @@ pub(super) fn find(
         }
         (None, None) => return Ok(None),
     };
+
     let password = of_etcdctl("PASSWORD");
     let mut found = Found { endpoints, source, user, password, ..Found::default() };
-    // As in etcdctl, the scheme decides, and without one the CA does.
+
+    // As in etcdctl, the URL scheme decides whether TLS is used. Without a scheme, TLS is used if a CA is set.
     let has = |scheme| values::list(&found.endpoints).iter().any(|it| it.starts_with(scheme));
     if has("https://") || cacert.is_some() && !has("http://") {
         let tls = server.and_then(|it| Some(certificates::in_use(&it.ok()?.client_tls?)));
         let (trusted, identity) = match tls {
-            // Such a server asks for a certificate. Its own usually allows both uses.
+            // A server with a trusted CA requires a client certificate. Use the server's own, which is usually valid for client authentication too.
             Some(it) if it.trusted_ca.is_given() => {
                 (Some(it.trusted_ca.path), Some([it.cert.path, it.key.path]))
             }
@@ -75,8 +78,9 @@ pub(super) fn find(
     Ok(Some(found))
 }
 
-/// Returns a URL at which this machine reaches the server. An advertised one may work only from
-/// outside of a container, but the certificate has its host.
+/// Returns a URL at which this machine can reach the server.
+///
+/// Prefers a plaintext listen address, because an advertised URL may work only from outside the container. For TLS it prefers the advertised URL, whose host is the one in the certificate.
 fn client_url(network: &Network) -> Result<String, String> {
     let listeners = network.clients.iter().filter_map(|(addr, services)| match addr {
         ListenAddr::At(Address::Ip(addr)) if services.grpc => Some((*addr, services.scheme)),
@@ -88,6 +92,7 @@ fn client_url(network: &Network) -> Result<String, String> {
     if addr.ip().is_unspecified() {
         addr.set_ip(Ipv4Addr::LOCALHOST.into());
     }
+
     if scheme != Scheme::Tls {
         return Ok(format!("http://{addr}"));
     }

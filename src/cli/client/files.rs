@@ -1,4 +1,4 @@
-//! Reads a command's certificates and password again for each connection or login.
+//! Rereads a command's certificate and password files for each connection or login, so that a long-running command picks up rotated ones.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -16,7 +16,7 @@ use crate::server::{crypto_provider, pem, server_verifier};
 /// A file and its contents.
 pub(super) type Loaded = (PathBuf, Vec<u8>);
 
-/// A value that follows the files from which it was parsed.
+/// A value that is parsed from files, and parsed again when their contents change.
 pub(super) struct Renewable<T> {
     read: fn(&Path) -> io::Result<Vec<u8>>,
     parse: fn(&[Loaded]) -> Result<T, CliError>,
@@ -41,7 +41,7 @@ impl<T: Clone> Renewable<T> {
         Ok(Renewable { read, parse, last_valid: Mutex::new((files, value)) })
     }
 
-    /// Returns the value of the present files, or the last valid one: a pair may be half replaced.
+    /// Rereads the files and returns their value. If they do not parse, returns the last valid value: a rotation may have replaced the certificate but not yet its key.
     pub(super) fn current(&self) -> T {
         let mut last_valid = self.last_valid.lock().expect("no parser panics");
         let mut files = last_valid.0.clone();
@@ -64,7 +64,7 @@ impl<T: Clone> Renewable<T> {
     }
 }
 
-/// The TLS of a command. It trusts its CA file as a member would.
+/// The TLS files of a client command. Server certificates are verified against the CA file by the same rules that members use.
 pub(crate) struct TlsFiles {
     verifier: Renewable<Arc<dyn ServerCertVerifier>>,
     identity: Option<Renewable<Identity>>,
@@ -72,7 +72,7 @@ pub(crate) struct TlsFiles {
 }
 
 impl TlsFiles {
-    /// Reads the CA, and the `pair` of a certificate and its key.
+    /// Reads the CA file and, if given, `pair`: the client's certificate and its private key.
     pub(crate) fn load(
         cacert: &Path,
         pair: Option<[&Path; 2]>,
@@ -86,7 +86,7 @@ impl TlsFiles {
         Ok(Arc::new(TlsFiles { verifier, identity, server_name }))
     }
 
-    /// Returns the TLS for a new connection.
+    /// Returns the TLS configuration and the certificate verifier for a new connection.
     pub(super) fn current(&self) -> (ClientTlsConfig, Option<Arc<dyn ServerCertVerifier>>) {
         let mut tls = ClientTlsConfig::new();
         if let Some(identity) = &self.identity {
@@ -105,7 +105,7 @@ fn identity(files: &[Loaded]) -> Result<Identity, CliError> {
     let parsed = pem::private_key(key).map_err(|problem| about(key_file, problem))?;
     pem::check_pair(cert, parsed).map_err(|problem| about(cert_file, problem))?;
 
-    // tonic loads the key with the provider of the process. An earlier call may have installed it.
+    // tonic loads the key with rustls's process-wide crypto provider. The error only means that the provider is already installed.
     let _ = crypto_provider().install_default();
     Ok(Identity::from_pem(cert, key))
 }

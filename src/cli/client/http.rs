@@ -10,10 +10,10 @@ use crate::cli::https;
 use crate::cli::input::values;
 use crate::server::{crypto_provider, pem, server_verifier};
 
-/// The most bytes of a response that are read.
+/// The maximum number of bytes that are read from a response body.
 const MAX_RESPONSE_BYTES: u64 = 4 << 10;
 
-/// The options of a command that apply to such a request.
+/// Sends plain HTTP requests to a client port, with the timeout and the TLS files of a command.
 pub(crate) struct HttpClient {
     pub(super) timeout: Duration,
     pub(super) cacert: Option<PathBuf>,
@@ -23,7 +23,7 @@ pub(crate) struct HttpClient {
 }
 
 impl HttpClient {
-    /// Returns the status and the start of the body of the response to a GET, or `None` after any failure. Blocks.
+    /// Sends a blocking GET request. Returns the status code and the start of the body, or `None` on any failure.
     pub(crate) fn get(&self, endpoint: &str, path: &str) -> Option<(u16, String)> {
         let config = ureq::Agent::config_builder()
             .timeout_global(Some(self.timeout))
@@ -45,7 +45,7 @@ impl HttpClient {
     }
 
     fn tls(&self) -> Option<ClientConfig> {
-        // A pipe cannot be read a second time.
+        // Only regular files are read: the gRPC client has already drained a pipe.
         let read = |path: &Option<PathBuf>| {
             pem::read(&values::expand_home(path.clone()?).ok().filter(|it| it.is_file())?).ok()
         };

@@ -1,4 +1,4 @@
-//! The options that all commands of a client share.
+//! The flags that all client commands share (endpoints, timeout, TLS, user, output format), and the code that runs a command with a client built from them.
 
 mod connector;
 mod etcd;
@@ -33,14 +33,14 @@ pub(crate) use files::TlsFiles;
 pub(crate) use source::SourceClusterArgs;
 use user::UserArgs;
 
-/// The heading of these flags in the help.
+/// The heading under which `--help` lists the flags of [`ClientArgs`].
 pub(crate) const HEADING: &str = "Client options";
 const DEFAULT_ENDPOINT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 8400);
 const DEFAULT_TIMEOUT: &str = "5s";
 const MAX_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// The time limit of the requests that explain a failure.
+/// The timeout of the extra requests that look for the cause of a failed call.
 const DIAGNOSIS_TIMEOUT: Duration = Duration::from_millis(500);
-/// The commands to which the errors of servers and of the client refer for a look at the cluster.
+/// The `mokv` subcommands that error messages suggest for inspecting the cluster. This command's connection flags are added to those suggestions.
 const DIAGNOSES: [&str; 3] = ["status", "servers", "lease list"];
 
 /// The address of the cluster, the caller's identity, the time limit and the output format.
@@ -76,12 +76,12 @@ pub(crate) struct ClientArgs {
 }
 
 impl ClientArgs {
-    /// Returns the given endpoints.
+    /// Returns the configured endpoints, or the default endpoint if there are none.
     pub(crate) fn endpoints(&self) -> Vec<String> {
         values::list(&self.endpoints_text())
     }
 
-    /// Returns a client for the paths of a client port that are not gRPC.
+    /// Returns an HTTP client for the non-gRPC paths of a client port.
     pub(crate) fn http(&self) -> http::HttpClient {
         let ClientArgs { timeout, cacert, cert, key_file, tls_server_name, .. } = self.clone();
         http::HttpClient { timeout, cacert, cert, key_file, tls_server_name }
@@ -95,14 +95,17 @@ impl ClientArgs {
         }
     }
 
-    /// Takes the missing options from the variables of etcdctl and etcd, and says so. The variables may
-    /// be meant for another cluster, so no command that writes or makes a backup calls this.
+    /// Fills in missing options from the `ETCDCTL_*` and `ETCD_*` environment variables, and prints a note that lists them.
+    ///
+    /// The variables may be meant for another cluster, so commands that write or make a backup must not call this.
     pub(crate) fn or_of_etcd(&mut self) {
         let given = (!self.endpoints.is_empty()).then(|| self.endpoints_text());
-        // Given endpoints get no credentials that they work without.
+
+        // With explicit endpoints, the variables are used only if an https:// endpoint lacks a CA. Otherwise credentials for another cluster could be sent to these endpoints.
         if given.as_ref().is_some_and(|it| !it.contains("https://") || self.cacert.is_some()) {
             return;
         }
+
         let found = match etcd::find(&Vec::from_iter(std::env::vars_os()), given.clone()) {
             Ok(Some(found)) if given.is_none() || found.cacert.is_some() => found,
             Ok(_) => return,
@@ -113,10 +116,11 @@ impl ClientArgs {
                 );
             }
         };
+
         let mut used = Vec::new();
         if given.is_none() {
             self.endpoints = vec![found.endpoints.clone()];
-            // The connector refuses them.
+            // `connector` rejects endpoints that contain a user, so do not print them here.
             let Ok(endpoints) = without_password(&found.endpoints) else { return };
             used.push(format!("{} from {}", shown(endpoints), found.source));
         }
@@ -132,10 +136,11 @@ impl ClientArgs {
         if found.user.is_some_and(|user| self.user.set_if_missing(user, found.password)) {
             used.push("ETCDCTL_USER".to_owned());
         }
+
         note!("using {}", used.join(", "));
     }
 
-    /// Does the same for a command that prints keys, unless a server listens at the default endpoint.
+    /// Like [`Self::or_of_etcd`], but keeps the default endpoint if a server listens there. For commands that print keys.
     pub(crate) fn or_of_etcd_if_no_default(&mut self) {
         let has_default = || TcpStream::connect_timeout(&DEFAULT_ENDPOINT, self.timeout).is_ok();
         if !self.endpoints.is_empty() || self.unused_cluster().is_some() && !has_default() {
@@ -143,14 +148,15 @@ impl ClientArgs {
         }
     }
 
-    /// Returns the cluster of etcd's variables, if this client has the default endpoint.
+    /// Returns the cluster that the `ETCDCTL_*` or `ETCD_*` variables name, if this command has no endpoints and so uses the default one.
     fn unused_cluster(&self) -> Option<etcd::Found> {
         let find = || etcd::find(&Vec::from_iter(std::env::vars_os()), None).ok()?;
         self.endpoints.is_empty().then(find)?
     }
 
-    /// Returns the variables with which a child's `mokv` calls this cluster as this user. An
-    /// environment that names another cluster gets none, and one that names another user keeps it.
+    /// Returns the environment variables with which `mokv` in a child process calls the same cluster as the same user.
+    ///
+    /// Returns none if the inherited environment already names another cluster. If it names another user, the user's variables are omitted.
     pub(crate) fn variables_for_command(&self) -> Vec<(&'static str, OsString)> {
         let cluster = environment::additions(&[
             (ENDPOINTS_ENV, Some(Value::Text(&self.endpoints_text()))),
@@ -164,18 +170,19 @@ impl ClientArgs {
         variables
     }
 
-    /// Begins a printed command that calls this cluster as this user. It has no password. It names the
-    /// cluster of the variables too: the reader's shell may have those of another one.
+    /// Starts a suggested `mokv VERB` command that calls this cluster as this user. It never contains a password.
+    ///
+    /// Endpoints that came from environment variables are spelled out as a flag, because the command may be pasted into a shell whose variables name another cluster.
     pub(crate) fn advice(&self, verb: &'static str) -> Advice {
         self.advice_with(verb, (!self.endpoints.is_empty()).then(|| self.endpoints_text()))
     }
 
-    /// Does the same for a command that must call one member.
+    /// Like [`Self::advice`], for a suggested command that must call the member at `endpoint`.
     pub(crate) fn advice_at(&self, verb: &'static str, endpoint: &str) -> Advice {
         self.advice_with(verb, Some(endpoint.to_owned()))
     }
 
-    /// Begins a printed command of etcdctl that calls this cluster as this user.
+    /// Starts a suggested `etcdctl VERB` command that calls this cluster as this user.
     pub(crate) fn etcdctl(&self, verb: &'static str) -> Advice {
         let options = [
             ("endpoints", Some(self.endpoints().join(",").into())),
@@ -210,7 +217,7 @@ impl ClientArgs {
             .selecting_cluster()
     }
 
-    /// Returns whether an endless output is JSON. Refuses a table, which needs all rows first.
+    /// Returns whether a streaming command prints JSON. Rejects `-o table`, because a table needs all rows before it can be printed.
     pub(crate) fn streams_json(&self) -> Result<bool, CliError> {
         if self.output == Some(Format::Table) {
             return Err(usage!("this command prints no table; use -o plain or -o json"));
@@ -227,7 +234,7 @@ impl ClientArgs {
         self.run_with_connector(|client, _| work(client))
     }
 
-    /// Does the same, and lets `work` make further clients without asking for a password again.
+    /// Like [`Self::run`], but also passes the connector, so that `work` can create more clients without another password prompt.
     pub(crate) fn run_with_connector<F, Fut>(&self, work: F) -> Result<(), CliError>
     where
         F: FnOnce(Client, Connector) -> Fut,
@@ -239,8 +246,7 @@ impl ClientArgs {
         })
     }
 
-    /// Lets a long `--timeout` reach a distant member too. A machine that is down costs a write the whole
-    /// limit of a connection, so that stays short.
+    /// Returns the client options. The connect timeout grows with `--timeout`, so that a distant member can be reached. It is capped, because a write waits that long for a machine that is down before it tries the next member.
     fn options(&self) -> Options {
         let defaults = Options::default();
         let connect_timeout =
@@ -252,10 +258,12 @@ impl ClientArgs {
         for problem in environment::misspelled(config::env_names()) {
             tell_at(Level::WARN, &format!("mokv: {problem}"));
         }
+
         if self.endpoints().is_empty() {
             return Err(usage!("--endpoints is empty; give HOST:PORT"));
         }
-        // `MOKV_ENDPOINTS=$UNSET` was meant for another cluster than that of this machine.
+
+        // An empty variable, as from `MOKV_ENDPOINTS=$UNSET`, was meant to name a remote cluster. Do not fall back to the local server.
         if self.endpoints.is_empty() && std::env::var_os(ENDPOINTS_ENV).is_some() {
             return Err(usage!(
                 "{ENDPOINTS_ENV} is empty; set it to HOST:PORT, or give --endpoints={DEFAULT_ENDPOINT} for this machine"
@@ -273,6 +281,7 @@ impl ClientArgs {
             Some(key) => Some([self.cert.as_deref().ok_or_else(lone)?, key]),
             None => None,
         };
+
         let load = |cacert| TlsFiles::load(cacert, pair, self.tls_server_name.clone());
         Ok(Connector {
             endpoints: self.endpoints(),
@@ -282,7 +291,7 @@ impl ClientArgs {
         })
     }
 
-    /// Runs `work` with a client for each endpoint. A client calls no other member.
+    /// Runs `work` with one client per endpoint. Each client calls only its own endpoint.
     pub(crate) fn run_at_each<F, Fut>(&self, work: F) -> Result<(), CliError>
     where
         F: FnOnce(Vec<(String, Client)>) -> Fut,
@@ -302,7 +311,7 @@ impl ClientArgs {
         })
     }
 
-    /// Adds the remedy to an error.
+    /// Passes `result` through. If it is an error, adds the likely cause and what to do about it.
     async fn explained(
         &self,
         result: Result<(), CliError>,
@@ -317,13 +326,14 @@ impl ClientArgs {
         }))
     }
 
-    /// Completes the advice of an error with what only these options know.
+    /// Adds this command's connection flags to the commands that `error` suggests, and a hint if the login failed.
     fn advised(&self, error: CliError) -> CliError {
         let (exit, original, mut advice) = error.parts();
         let cause = DIAGNOSES.into_iter().fold(original.clone(), |cause, verb| {
             cause
                 .replace(&format!("`{}`", Advice::local(verb)), &format!("`{}`", self.advice(verb)))
         });
+
         let doubt = self.user.doubt().filter(|_| exit == Exit::Unauthenticated);
         if cause == original && doubt.is_none() {
             return error;
@@ -332,7 +342,7 @@ impl ClientArgs {
         CliError::Advised { exit, cause, advice }
     }
 
-    /// Asks the members why none has served a call.
+    /// Queries the members' statuses to explain why the cluster was unavailable for a call.
     async fn diagnosed(&self, error: mokv_client::Error, client: &Client) -> CliError {
         let mut statuses = statuses(client, self.endpoints()).await;
         if statuses.is_empty()
@@ -344,7 +354,8 @@ impl ClientArgs {
             );
             return CliError::Unreachable(format!("{error}; {advice}"));
         }
-        // The endpoints may be cut off from a majority that serves.
+
+        // The endpoints may be partitioned from a healthy majority, so ask the other members before reporting a lost majority.
         if has_lost_majority(&statuses)
             && let Ok(Ok(members)) = timeout(DIAGNOSIS_TIMEOUT, client.servers()).await
         {
@@ -353,6 +364,7 @@ impl ClientArgs {
                 self::statuses(client, members.into_iter().map(|it| it.rpc_addr).collect()).await;
             statuses.extend(others.into_iter().filter(|it| it.cluster_id == cluster));
         }
+
         match has_lost_majority(&statuses) {
             true => CliError::Unreachable(format!("{error}; {}", lost_majority(&statuses))),
             false => error.into(),
@@ -360,25 +372,25 @@ impl ClientArgs {
     }
 }
 
-/// Returns whether another process can read a file too. This one has emptied a pipe, and its descriptors are its own.
+/// Returns whether a later process could read `path` too. That excludes pipes, which this process has drained, and paths that refer to its own file descriptors.
 fn is_lasting(path: &Path) -> bool {
     path.is_file() && !["/dev/stdin", "/dev/fd", "/proc"].iter().any(|own| path.starts_with(own))
 }
 
-/// Returns the absolute path of an option, which may begin with `~`.
+/// Returns the absolute form of a path option, with a leading `~` expanded.
 fn absolute(path: &Path) -> OsString {
     let expanded = values::expand_home(path.to_owned()).unwrap_or_else(|_| path.to_owned());
     crate::cli::file::absolute(&expanded).into()
 }
 
-/// Returns the statuses of the servers at `addrs` that answer at once.
+/// Returns the statuses of the servers at `addrs` that respond within [`DIAGNOSIS_TIMEOUT`].
 async fn statuses(client: &Client, addrs: Vec<String>) -> Vec<Status> {
     let answers =
         join_all(addrs.iter().map(|addr| timeout(DIAGNOSIS_TIMEOUT, client.status(addr)))).await;
     answers.into_iter().flatten().flatten().collect()
 }
 
-/// Returns whether one of these members reaches no majority, and none knows a leader.
+/// Returns whether at least one of these members cannot reach a majority, and none of them reports a leader.
 pub(crate) fn has_lost_majority<'a>(
     statuses: impl IntoIterator<Item = &'a Status> + Clone,
 ) -> bool {
@@ -386,7 +398,7 @@ pub(crate) fn has_lost_majority<'a>(
         && statuses.into_iter().all(|it| it.leader.is_empty())
 }
 
-/// Returns the cause and the remedy for a cluster that [`has_lost_majority`].
+/// Returns the error message, with the remedy, for a cluster for which [`has_lost_majority`] is true.
 pub(crate) fn lost_majority<'a>(statuses: impl IntoIterator<Item = &'a Status>) -> String {
     let caveat =
         |it: &Status| format!("; on {}: {}", quote(&it.name), escape(it.unready_caveat.as_bytes()));
@@ -395,7 +407,7 @@ pub(crate) fn lost_majority<'a>(statuses: impl IntoIterator<Item = &'a Status>) 
     format!("a majority of the voters is out of reach; {LOST_MAJORITY_REMEDY}{caveats}")
 }
 
-/// Fails if the cluster refuses the credentials. For commands whose calls need no user.
+/// Logs in, and fails if the cluster rejects the credentials. For commands whose calls need no user, and so would not notice a wrong password.
 pub(crate) async fn check_credentials(client: &Client) -> Result<(), CliError> {
     match client.log_in().await {
         Err(error) if error.is_unauthenticated() => Err(error.into()),

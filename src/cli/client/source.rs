@@ -1,5 +1,6 @@
-//! The options of a second cluster, from which a command reads. They have no variables, and share nothing
-//! with those of the first: its password must not reach another cluster.
+//! The `--from*` flags, which name a second cluster from which a command reads.
+//!
+//! They have no environment variables and inherit nothing from the main cluster's flags, so that one cluster's password is never sent to the other.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -15,7 +16,7 @@ use crate::cli::input::password::{self, Secret};
 use crate::cli::input::values;
 use crate::cli::quoting::{quote, shown};
 
-// The address of that cluster, and the caller's identity there.
+// The address of the source cluster, and the caller's identity there.
 #[derive(Debug, clap::Args)]
 pub(crate) struct SourceClusterArgs {
     /// Members of the source, comma separated

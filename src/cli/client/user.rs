@@ -1,4 +1,4 @@
-//! Finds the user and the password of a client: in flags, in variables, in a file, or at a prompt.
+//! Determines a client's user name and password from flags, environment variables, a file or a prompt.
 
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
@@ -47,7 +47,7 @@ impl UserArgs {
         Ok(Some(Credentials::new(name, password.map_err(CliError::Usage)?)))
     }
 
-    /// Sets the user and the password, unless any is given. Returns whether it did.
+    /// Sets the user and the password, unless a user, password or password file is already set. Returns whether it set them.
     pub(super) fn set_if_missing(&mut self, user: String, password: Option<String>) -> bool {
         let is_missing =
             self.user.is_none() && self.password.is_none() && self.password_file.is_none();
@@ -58,8 +58,7 @@ impl UserArgs {
         is_missing
     }
 
-    /// Returns the variables that name this user for a child. They omit a password from the prompt,
-    /// so they reveal no more than the command line of this process does.
+    /// Returns the environment variables that pass this user to a child process. A password typed at the prompt is omitted, so the variables reveal no more than this process's command line.
     pub(super) fn variables_for_command(&self) -> Option<Vec<(&'static str, OsString)>> {
         let (name, password) = self.choose(is_variable).ok()??;
         let (text, file) = match password {
@@ -71,24 +70,24 @@ impl UserArgs {
         environment::additions(&[(USER_ENV, name), (PASSWORD_ENV, text), (PASSWORD_FILE_ENV, file)])
     }
 
-    /// Returns the name and the password file for a printed command, which never shows a password.
+    /// Returns the user name and the password file to put into a suggested command, which must never contain a password.
     pub(super) fn for_advice(&self) -> (Option<&str>, Option<&Path>) {
-        // A name with a colon may be meant as NAME:PASSWORD.
+        // `plain_name` omits a name with a colon, because it may have been meant as NAME:PASSWORD.
         match self.choose(is_variable) {
             Ok(Some((_, Password::File(path)))) => (self.plain_name(), Some(path)),
-            // The flag would hide a password in the user's variable.
+            // If the user comes from MOKV_USER, do not suggest `--user`: it would override the variable, and a password in it.
             Ok(Some(_)) if !self.is_of_variable() => (self.plain_name(), None),
             _ => (None, None),
         }
     }
 
-    /// Returns the name, unless it has a colon.
+    /// Returns the user name, unless it contains a colon and so may include a password.
     pub(super) fn plain_name(&self) -> Option<&str> {
         let (name, _) = self.choose(is_variable).ok()??;
         (!name.contains(':')).then_some(name)
     }
 
-    /// Returns a likely cause of a failed login: a job has set NAME:PASSWORD, and inherited another password.
+    /// Returns a hint for a failed login if `MOKV_USER` looks like NAME:PASSWORD but was taken whole as the name, because a password was also set elsewhere.
     pub(super) fn doubt(&self) -> Option<String> {
         let (name, _) = self.choose(is_variable).ok()??;
         (name.contains(':') && self.is_of_variable()).then(|| {
@@ -153,6 +152,7 @@ impl UserArgs {
     }
 }
 
+/// Returns whether the environment variable `name` has `value`. An option with that value is assumed to come from the variable rather than from a flag.
 fn is_variable(name: &str, value: &OsStr) -> bool {
     std::env::var_os(name).is_some_and(|it| it == value)
 }

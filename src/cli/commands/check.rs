@@ -1,7 +1,6 @@
 //! Checks that every endpoint serves by itself: `mokv check`.
 //!
-//! Other commands choose the best member for a call, so they succeed while any member serves. This
-//! one has a client for each endpoint that calls no other member.
+//! Other commands choose the best member for a call, so they succeed as long as any member serves. `mokv check` instead creates one client per endpoint, which calls no other member.
 
 use std::time::Instant;
 
@@ -25,7 +24,7 @@ Output:
 Exits with 4 when an endpoint does not serve, and with 1 when one reads another value.";
 
 const DEFAULT_KEY: &str = "mokv-check";
-/// The start of each written value. The endpoint follows.
+/// The prefix of each value that the check writes. The endpoint follows it.
 const MARK: &str = "written through ";
 
 /// Writes and reads a key through every endpoint.
@@ -53,7 +52,7 @@ pub(crate) fn run(args: CheckArgs) -> Result<(), CliError> {
     let key = args.key.as_deref().unwrap_or(DEFAULT_KEY);
     let format = args.client.output.unwrap_or(Format::Table);
     args.client.run_at_each(|clients| async move {
-        // The endpoints may belong to different clusters.
+        // Check through every endpoint, because they may belong to different clusters.
         for (_, client) in &clients {
             refuse_used_key(client, key).await?;
         }
@@ -67,7 +66,7 @@ pub(crate) fn run(args: CheckArgs) -> Result<(), CliError> {
     })
 }
 
-/// Fails if the key has a value, unless an interrupted check left it.
+/// Fails if the key has a value, so that user data is not overwritten. A value left by an interrupted check is accepted.
 async fn refuse_used_key(client: &Client, key: &str) -> Result<(), CliError> {
     let port_in = |value: &[u8]| {
         let endpoint = str::from_utf8(value).ok()?.strip_prefix(MARK)?.trim();

@@ -1,4 +1,4 @@
-//! Runs the checks of a server's start without starting one: `mokv doctor`.
+//! Runs a server's preflight checks without starting the server: `mokv doctor`.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -33,23 +33,25 @@ pub(crate) struct DoctorArgs {
     serve: ServeArgs,
 }
 
-/// The server that the command examines.
+/// The resolved configuration of the server that `mokv doctor` examines.
 pub(super) struct Examined {
     pub(super) settings: Settings,
-    /// Says whether etcd's flags and variables were used, if there are any.
+    /// A check that reports whether etcd's flags and variables were used. `None` if there are none.
     source: Option<Check>,
     warnings: Vec<Check>,
     files: OtherFiles,
 }
 
-/// Inserts the word `etcd` into `mokv doctor FLAGS`, if these are flags of etcd.
+/// Rewrites `mokv doctor FLAGS` to `mokv doctor etcd FLAGS` if `FLAGS` parse as flags of etcd. Otherwise returns `None`.
 pub(crate) fn with_word_etcd(words: &[OsString]) -> Option<Vec<OsString>> {
     let (command, flags) = words.split_at_checked(2).filter(|it| it.0[1] == "doctor")?;
     Flags::from_words(flags).ok()??;
     Some([command, &["etcd".into()], flags].concat())
 }
 
-/// Returns the server that these options name, or the `flags` of etcd after them.
+/// Resolves the settings to examine: those of `mokv serve`, or those of `mokv etcd` if etcd's `flags` or `ETCD_*` variables are given.
+///
+/// The variables are ignored if an option of `mokv serve` already identifies a server.
 pub(super) fn examined(
     serve: &ServeArgs,
     flags: &[OsString],
@@ -61,6 +63,7 @@ pub(super) fn examined(
     let mut files =
         OtherFiles { configs: Vec::from_iter(serve.config_path(&variable)?), log: None };
     let check = |outcome, detail, fix| Check { name: "settings", outcome, detail, fix };
+
     if flags.is_empty() && (sources.is_empty() || own.is_some()) {
         let Resolved { settings, warnings, .. } = config::resolve_with(serve, &variable)?;
         let source = own.filter(|_| !sources.is_empty()).map(|own| {
@@ -74,6 +77,7 @@ pub(super) fn examined(
         });
         return Ok(Examined { settings, source, warnings, files });
     }
+
     if let Some(own) = serve.own_server(&|_| None)? {
         return Err(usage!(
             "{own} is not among the flags of etcd; put those after the word `etcd`"
@@ -85,6 +89,7 @@ pub(super) fn examined(
         etcd::plan_of(words, &env).map_err(CliError::Usage)?;
     files.configs.extend(config_file.map(PathBuf::from));
     files.log = log_output.filter(|output| output != "stdout").map(PathBuf::from);
+
     if !words.is_empty() {
         sources.insert(0, "the flags");
     }
@@ -101,6 +106,7 @@ pub(crate) fn run(args: DoctorArgs) -> Result<(), CliError> {
     let mut checks = Vec::from_iter(source);
     let occasion = if args.restart { Occasion::Restart } else { Occasion::Start };
     checks.extend(preflight::examine(&settings, warnings, occasion));
+
     let mut printer = Printer::stdout();
     match args.output.unwrap_or(Format::Plain) {
         Format::Plain => {
@@ -120,6 +126,7 @@ pub(crate) fn run(args: DoctorArgs) -> Result<(), CliError> {
         Format::Json => printer.json(&checks)?,
     }
     printer.finish()?;
+
     match preflight::failures(&checks).len() {
         0 => Ok(()),
         count => {

@@ -17,9 +17,9 @@ use crate::cli::exit::CliError;
 use crate::cli::output::{Format, escape, json_value, print_rows};
 use crate::server::{KEY_CHARGE_BYTES, LEASE_BYTES, key_memory_bytes};
 
-/// The entries of a page, on the slowest and on the fastest link. A member returns no more than that.
+/// The bounds of the number of entries requested per page, which adapts to the link's speed. The upper bound is also the server's limit.
 const PAGE_ENTRIES: RangeInclusive<usize> = 256..=8192;
-/// A member also ends a page once its names have this many bytes for each requested entry.
+/// A server also ends a page once its names total this many bytes per requested entry.
 const NAME_BYTES_PER_ENTRY: usize = 128;
 
 const HELP: &str = "\
@@ -52,12 +52,12 @@ pub(crate) struct DuArgs {
     client: ClientArgs,
 }
 
-/// The largest entries of a folder.
+/// The memory usage of a folder (a key prefix that ends in the separator), with its largest entries.
 #[derive(Default)]
 struct Folder {
-    /// The last one may have further keys in the next page.
+    /// The largest entries so far. The next page may add more keys to the last one.
     entries: Vec<BrowseEntry>,
-    /// The number of all entries, and their sum.
+    /// The number of entries, including those dropped from `entries`. `total` is their sum.
     count: usize,
     total: BrowseEntry,
     history_bytes: u64,
@@ -86,6 +86,7 @@ pub(crate) fn run(mut args: DuArgs) -> Result<(), CliError> {
                 Some(_) => measure(&client, request.clone(), limit, args.client.timeout).await?,
                 None => measure_etcd(&client, &request, limit).await?,
             };
+            // If the only entry is a subfolder, descend into it and measure again.
             match &folder.entries[..] {
                 [only] if only.is_folder && folder.count == 1 => request.prefix = only.name.clone(),
                 _ => break folder,
@@ -104,9 +105,9 @@ pub(crate) fn run(mut args: DuArgs) -> Result<(), CliError> {
     })
 }
 
-/// Returns the quotas that cover a key of the request, the fullest first.
+/// Returns the prefix quotas that cover any key under the request's prefix, the fullest first.
 async fn quotas(client: &Client, mut request: BrowseRequest) -> Result<Vec<BrowseQuota>, Error> {
-    // A single key ends the call.
+    // Only the quotas are needed, so limit the listing to a single key.
     request.set_grouping(Grouping::Keys);
     request.with_quotas = true;
     request.limit = 1;
@@ -116,6 +117,7 @@ async fn quotas(client: &Client, mut request: BrowseRequest) -> Result<Vec<Brows
     Ok(quotas)
 }
 
+/// Pages through the entries under the request's prefix, and keeps the `limit` largest.
 async fn measure(
     client: &Client,
     mut request: BrowseRequest,
@@ -145,7 +147,7 @@ async fn measure(
     }
 }
 
-/// Does the same with the keys and values of etcd, which has no call for sizes.
+/// Like [`measure`], for etcd. etcd has no call that reports sizes, so this reads all keys and values.
 async fn measure_etcd(
     client: &Client,
     request: &BrowseRequest,
@@ -163,7 +165,7 @@ async fn measure_etcd(
     Ok(folder)
 }
 
-/// Returns the part of one key in its entry.
+/// Returns an entry that counts only `pair`, named for the subfolder that contains it, or else for the key.
 fn entry_of(
     pair: &KeyValue,
     BrowseRequest { prefix, separator, .. }: &BrowseRequest,
@@ -188,6 +190,7 @@ impl Folder {
         if let Some(last) = self.entries.last_mut().filter(|last| last.name == entry.name) {
             return add(last, &entry);
         }
+        // Bound the memory: drop the small entries whenever twice the limit has accumulated.
         if self.entries.len() / 2 >= limit {
             self.keep_largest(limit);
         }

@@ -21,7 +21,7 @@ use crate::cli::process::job::{Group, Job};
 use crate::cli::process::signals::{KEYSTROKES, Signals};
 use crate::cli::quoting::{quote, shown};
 
-/// The longest extension of a key that its file gets, for the editor's syntax highlighting.
+/// The maximum length of a key's extension that is copied to the draft file's name, so that the editor can highlight syntax.
 const MAX_EXTENSION_BYTES: usize = 16;
 
 const HELP: &str = "\
@@ -49,16 +49,19 @@ pub(crate) fn run(args: &EditArgs) -> Result<(), CliError> {
         if text.contains(&0) || str::from_utf8(text).is_err() {
             return Err(refused(key, "the value is not text, so use `mokv get` and `mokv set`"));
         }
+
         let mut signals = Signals::forwarded()?;
         let draft = Draft::new(key, text)
             .map_err(|error| CliError::Failed(in_temporary_directory(error).to_string()))?;
         let edited = draft.edit(&editor, &mut signals).await.map_err(|it| refused(key, &it));
         let new = draft.read().map(|new| without_added_newline(text, new));
+
         if new.as_ref().is_ok_and(|new| new == text) {
             edited.inspect_err(|_| draft.keep(text))?;
             note!("the text is unchanged; nothing was written");
             return Ok(());
         }
+
         let saved = async { save(&client, args, old, &edited.and(new)?).await };
         let revision = saved.await.inspect_err(|_| draft.keep(text))?;
         print_with(|out| print_written(out, args.client.output, &[(key.clone(), revision)]))
@@ -69,7 +72,7 @@ pub(crate) fn run(args: &EditArgs) -> Result<(), CliError> {
 fn editor() -> Result<Vec<OsString>, CliError> {
     let given = |name| Some((name, std::env::var_os(name).filter(|it| !it.is_empty())?));
     match given("VISUAL").or_else(|| given("EDITOR")) {
-        // A path may have spaces.
+        // The path of a program may contain spaces, so do not split it into words.
         Some((_, path)) if Path::new(&path).is_file() => Ok(vec![path]),
         Some((name, line)) => shlex::bytes::split(line.as_bytes())
             .filter(|words| !words.is_empty())
@@ -106,7 +109,7 @@ fn refused(key: &str, problem: &str) -> CliError {
     failed!("{}: {problem}; nothing was written", shown(key))
 }
 
-/// Removes the line ending with which most editors complete the last line.
+/// Removes the final line ending that most editors add, unless `old` already ended with one.
 fn without_added_newline(old: &[u8], mut new: Vec<u8>) -> Vec<u8> {
     if !old.ends_with(b"\n") && new.pop_if(|it| *it == b'\n').is_some() && !old.ends_with(b"\r") {
         new.pop_if(|it| *it == b'\r');
@@ -114,8 +117,7 @@ fn without_added_newline(old: &[u8], mut new: Vec<u8>) -> Vec<u8> {
     new
 }
 
-/// The file for the editor. Its directory is private, since editors put copies beside it. Dropping
-/// the draft removes both.
+/// The temporary file that the editor works on. It has a private directory, because editors put swap and backup files beside it. Dropping the draft removes both.
 struct Draft {
     directory: TempDir,
     path: PathBuf,
@@ -139,7 +141,7 @@ impl Draft {
         let mut command = Command::new(&editor[0]);
         command.args(&editor[1..]).arg(&self.path);
 
-        // The terminal sends these to the editor too, where they may only cancel a search.
+        // The terminal sends keyboard signals such as Ctrl-C to the editor too, where they may only cancel a search. They must not end this process.
         signals.ignore(&KEYSTROKES);
 
         let mut job = Job::start(command, Group::Shared)
@@ -152,7 +154,7 @@ impl Draft {
         }
     }
 
-    /// Reads by path, since an editor may replace the file.
+    /// Reads the draft. Opens it by path again, because an editor may have replaced the file.
     fn read(&self) -> Result<Vec<u8>, CliError> {
         let mut text = Vec::new();
         File::open(&self.path)
@@ -164,7 +166,7 @@ impl Draft {
         Ok(text)
     }
 
-    /// Keeps and names the files with other text than `old`. An editor that is killed may save to a second one.
+    /// Keeps the draft's directory if it holds text other than `old`, and prints the names of those files. A killed editor may have saved to a second file.
     fn keep(mut self, old: &[u8]) {
         if self.read().is_ok_and(|text| text == old) {
             let _ = std::fs::remove_file(&self.path);

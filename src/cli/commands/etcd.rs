@@ -14,7 +14,7 @@ use crate::cli::exit::{CliError, failed};
 use crate::cli::output::print;
 use crate::server::ETCD_VERSION;
 
-/// Returns whether a word names the program `etcd`. A container's command may be a path.
+/// Returns whether `word` names the program `etcd`, either bare or as a path, as a container's command may.
 pub(super) fn is_etcd(word: &OsStr) -> bool {
     Path::new(word).file_name() == Some("etcd".as_ref())
 }
@@ -36,6 +36,7 @@ pub(crate) fn run(words: &[OsString]) -> Result<(), CliError> {
     let Some(flags) = Flags::from_words(words).map_err(CliError::Usage)? else {
         return print(help().as_bytes());
     };
+
     if flags.on("version").is_some() {
         let own = env!("CARGO_PKG_VERSION");
         let commit = env!("COMMIT");
@@ -43,6 +44,7 @@ pub(crate) fn run(words: &[OsString]) -> Result<(), CliError> {
             format!("etcd Version: {ETCD_VERSION}\nGit SHA: {commit}\nmokv Version: {own}\n");
         return print(text.as_bytes());
     }
+
     let env: Vec<_> = std::env::vars_os().collect();
     let read = move || plan(flags.clone(), &env, crate::text::read);
     let Plan { settings, warnings, log_output, ignored, .. } = read().map_err(CliError::Usage)?;
@@ -50,6 +52,7 @@ pub(crate) fn run(words: &[OsString]) -> Result<(), CliError> {
         let file = open_log(&output).map_err(CliError::Usage)?;
         dup2_stderr(&file).map_err(|error| failed!("cannot redirect the log: {error}"))?;
     }
+
     let warning = (!ignored.is_empty()).then(|| format!("ignored: {}", ignored.join(", ")));
     let reread = move || {
         let Plan { settings, log_output, .. } = read()?;
@@ -59,7 +62,7 @@ pub(crate) fn run(words: &[OsString]) -> Result<(), CliError> {
     serve::start(settings, Box::new(reread), warnings, warning)
 }
 
-/// Opens stdout or the file that is to replace stderr, to which the log is written.
+/// Opens the log destination, which then replaces stderr: stdout, or the file named `output`.
 fn open_log(output: &str) -> Result<File, String> {
     let opened = match output {
         "stdout" => io::stdout().as_fd().try_clone_to_owned().map(File::from),

@@ -42,7 +42,7 @@ pub(crate) fn run(args: &IncrArgs) -> Result<(), CliError> {
     })
 }
 
-/// Adds to a value. Ignores white space around it, since `echo 5 | mokv set` stores a newline.
+/// Returns `old` plus `amount`. Ignores white space around `old`, because `echo 5 | mokv set` stores a newline.
 fn sum(old: Option<&[u8]>, amount: i64) -> Result<i64, String> {
     let text = str::from_utf8(old.unwrap_or(b"0").trim_ascii()).ok();
     let old: i64 =

@@ -17,7 +17,7 @@ const CREDENTIALS: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 /// The time limit of one request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// This pod, and its access to the API.
+/// The pod that this process runs in, with what it needs to call the Kubernetes API.
 #[derive(Clone, Debug)]
 pub(crate) struct Pod {
     pub(crate) name: String,
@@ -28,12 +28,12 @@ pub(crate) struct Pod {
     credentials: PathBuf,
 }
 
-/// The API's answer to a request for the pod's StatefulSet.
+/// The result of requesting the pod's StatefulSet from the Kubernetes API.
 #[derive(Clone, Debug)]
 pub(crate) enum Answer {
     Found(StatefulSet),
     Deleted,
-    /// The pod's service account may not read it.
+    /// The pod's service account is not allowed to read the StatefulSet.
     Forbidden,
 }
 
@@ -97,7 +97,7 @@ impl Pod {
     /// # Errors
     /// When a variable is missing: the process is not in a pod, or the manifest does not set it.
     pub(crate) fn from_env() -> Result<Pod, CliError> {
-        // With an empty name in its URL, the API would answer as for a deleted StatefulSet.
+        // Treat an empty variable as missing. With an empty name in the URL, the API would respond as if the StatefulSet had been deleted.
         let variable = |name: &str| {
             std::env::var(name).ok().filter(|value| !value.is_empty()).ok_or_else(|| {
                 usage!(
@@ -106,6 +106,7 @@ impl Pod {
                 )
             })
         };
+
         let host = variable("KUBERNETES_SERVICE_HOST")?;
         let host = if host.contains(':') { format!("[{host}]") } else { host };
         let url = format!(
@@ -114,6 +115,7 @@ impl Pod {
             variable("POD_NAMESPACE")?,
             variable("STATEFULSET_NAME")?
         );
+
         let name = variable("POD_NAME")?;
         let ordinal = name.rsplit_once('-').and_then(|(_, ordinal)| ordinal.parse().ok());
         let ordinal = ordinal.ok_or_else(|| {
@@ -132,7 +134,7 @@ impl Pod {
     /// Asks the API for the pod's StatefulSet.
     ///
     /// # Errors
-    /// When the API does not answer.
+    /// When the request fails with anything other than "not found" or "forbidden".
     pub(crate) fn stateful_set(&self) -> Result<Answer, CliError> {
         self.request().map_err(|cause| {
             let url = &self.url;
@@ -143,7 +145,7 @@ impl Pod {
     fn request(&self) -> Result<Answer, ureq::Error> {
         let token = std::fs::read_to_string(self.credentials.join("token"))?;
         let authority = std::fs::read(self.credentials.join("ca.crt"))?;
-        // The API is inside the cluster, but pods may get the variables of a proxy for the internet.
+        // Ignore proxy variables: pods may get them for internet access, but the API server is inside the cluster.
         let config =
             ureq::Agent::config_builder().proxy(None).timeout_global(Some(REQUEST_TIMEOUT));
         let agent = https::trusting(config, &authority)
@@ -225,7 +227,7 @@ mod tests {
         assert!(set.spec.replicas == 3 && set.is_rolling_out());
     }
 
-    /// Runs the test above in a process that has the variables of a proxy, which never answers.
+    /// Runs the previous test in a process whose proxy variables name a proxy that never responds.
     #[test]
     fn the_request_goes_to_no_proxy() {
         let proxy = TcpListener::bind("127.0.0.1:0").expect("a port");

@@ -124,12 +124,14 @@ pub(crate) fn get(mut args: GetArgs) -> Result<(), CliError> {
     if args.prefix {
         return get_prefix(&args);
     }
+
     args.client.run(|client| async move {
         let found = match args.revision {
             Some(revision) => read_at(&client, &args.key, revision).await?,
             None if args.stale => client.get_stale(args.key.as_str()).await?,
             None => client.get(args.key.as_str()).await?,
         };
+
         let mut printer = Printer::stdout();
         match args.client.output.unwrap_or(Format::Plain) {
             Format::Plain if io::stdout().is_terminal() => {
@@ -151,10 +153,12 @@ fn get_prefix(args: &GetArgs) -> Result<(), CliError> {
         let count = list::print(&client, request, args.client.output).await?;
         if count == 0 { Err(Error::NotFound.into()) } else { Ok(()) }
     };
+
     if !args.stale {
         return args.client.run(print);
     }
-    // Another member may not have the revision of the first page yet, so one endpoint serves all.
+
+    // Read all pages from the first reachable endpoint. With stale reads, another member might not yet have the revision of the first page.
     args.client.run_at_each(|mut clients| async move {
         loop {
             let (endpoint, client) = clients.remove(0);
@@ -165,7 +169,7 @@ fn get_prefix(args: &GetArgs) -> Result<(), CliError> {
     })
 }
 
-/// Returns whether a server answers at `endpoint`. etcd does so by refusing the call.
+/// Returns whether a server responds at `endpoint`. An etcd server responds with "unimplemented", which counts.
 async fn answers(client: &Client, endpoint: &str) -> bool {
     client.status(endpoint).await.err().is_none_or(|error| error.is_unimplemented())
 }
@@ -179,17 +183,20 @@ pub(crate) fn set(args: SetArgs) -> Result<(), CliError> {
             Some(ttl) => client.grant(ttl).await?.id,
             None => args.lease.unwrap_or(0),
         };
+
         let written = match args.if_revision {
             None if lease == 0 => client.set(&key, value).await.map(Some),
             None => client.set_with_lease(&key, value, lease).await.map(Some),
             Some(expected) => client.set_with_lease_if_revision(&key, value, lease, expected).await,
         };
+
         let is_refused =
             matches!(written, Ok(None) | Err(Error::Invalid { .. } | Error::Other { .. }));
         if args.ttl.is_some() && is_refused {
-            // If this fails, the unused lease expires.
+            // The new lease is unused. If revoking it fails, it expires by itself.
             let _ = client.revoke(lease).await;
         }
+
         let written = written.map_err(lease::about(lease))?;
         let revision = written.ok_or_else(|| changed(&key, args.if_revision.unwrap_or(0)))?;
         print_with(|out| print_written(out, format, &[(key, revision)]))
@@ -197,7 +204,7 @@ pub(crate) fn set(args: SetArgs) -> Result<(), CliError> {
 }
 
 impl SetArgs {
-    /// Returns the given value, or else stdin. An empty stdin is what an unset variable or a failed filter leaves.
+    /// Returns the value argument, or else reads stdin. Rejects an empty stdin, which usually comes from an unset variable or a failed pipeline.
     fn read_value(&self) -> Result<Vec<u8>, CliError> {
         if let Some(given) =
             self.value.as_ref().filter(|text| self.is_value_literal || *text != "-")
@@ -250,6 +257,7 @@ pub(crate) fn delete(mut args: DeleteArgs) -> Result<(), CliError> {
                 (response.revision(), response.deleted())
             }
         };
+
         if let Some(note) = removal_note(&args.keys, args.prefix, removed) {
             note!("{note}");
         }
@@ -259,7 +267,7 @@ pub(crate) fn delete(mut args: DeleteArgs) -> Result<(), CliError> {
 }
 
 impl DeleteArgs {
-    /// Refuses what an unset variable or a stray space leaves. `--prefix app/ item` would remove all of `app/`.
+    /// Rejects arguments that probably come from an unset variable or a stray space. For example, `--prefix app/ item` would remove all of `app/`.
     fn check(&self) -> Result<(), CliError> {
         let delete = || self.client.advice("delete");
         let count = self.keys.len();
@@ -295,7 +303,7 @@ fn changed(key: &str, expected: u64) -> CliError {
     }
 }
 
-/// Describes the effect of a delete, unless it has removed exactly the named keys.
+/// Returns a note on how many keys a delete removed, or `None` if it removed exactly the named keys.
 fn removal_note(keys: &[String], is_prefix: bool, removed: u64) -> Option<String> {
     let named = BTreeSet::from_iter(keys).len() as u64;
     let advice = "for all keys that begin with KEY, add --prefix";
@@ -311,7 +319,7 @@ fn removal_note(keys: &[String], is_prefix: bool, removed: u64) -> Option<String
     Some(note)
 }
 
-/// Reads stdin. Refuses more than `max_bytes`.
+/// Reads all of stdin, and fails if it has more than `max_bytes`. `what` names the input in messages.
 pub(super) fn read_stdin(what: &str, max_bytes: usize) -> Result<Vec<u8>, CliError> {
     let stdin = io::stdin();
     if stdin.is_terminal() {

@@ -11,7 +11,7 @@ use crate::cli::exit::{CliError, tell};
 use crate::cli::input::values;
 use crate::cli::output::{Format, Printer, escape};
 
-/// The most reads of a key whose lease is gone by the time of the next call.
+/// How many times `mokv ttl` reads a key whose lease disappears between reading the key and looking up the lease.
 const MAX_KEY_READS: usize = 3;
 
 const GRANT_HELP: &str = "\
@@ -147,7 +147,7 @@ async fn list(client: Client, format: Format) -> Result<(), CliError> {
     printer.finish()
 }
 
-/// Returns no users of leases if the caller may not see them, or the cluster is one of etcd.
+/// Replaces the result of a lookup of lease users by an empty one if the caller lacks the permission, or if the cluster is etcd, which has no such call.
 fn unless_hidden<T: Default>(users: Result<T, Error>) -> Result<T, Error> {
     users.or_else(|error| {
         if error.is_permission_denied() || error.is_unimplemented() {
@@ -168,7 +168,7 @@ async fn keep_alive(client: Client, target: &Target, is_once: bool) -> Result<()
         if is_once {
             return printed;
         }
-        // A closed pipe would count as success.
+        // Turn any print error into a failure. A closed pipe would otherwise exit with success, although the renewals stop.
         printed.map_err(|error| CliError::Failed(format!("{error}; the renewals have stopped")))?;
 
         let renewed = match tokio::time::timeout_at(lease.valid_until, renewals.renewed()).await {
@@ -179,7 +179,7 @@ async fn keep_alive(client: Client, target: &Target, is_once: bool) -> Result<()
             }
         };
         if renewed.is_none() {
-            // The renewals also end if the user is refused. Another one tells the cause.
+            // Renewals also end when the user's credentials are rejected. Renew once more to learn the actual cause.
             return Err(client.renew(id).await.map_or_else(about(id), |_| CliError::NoLease(id)));
         }
     }
@@ -218,7 +218,7 @@ pub(crate) fn ttl_of_key(mut args: KeyTtlArgs) -> Result<(), CliError> {
     })
 }
 
-/// Returns the lease of a key. A key that etcd has yet to remove with its expired lease is not found.
+/// Returns the lease of `key`, or `None` if it has none. Fails with `NotFound` if the key is missing, or if its lease has expired and etcd has not removed the key yet.
 async fn lease_of(client: &Client, key: &str) -> Result<Option<LeaseTimeToLiveResponse>, Error> {
     for _ in 0..MAX_KEY_READS {
         let found = client.range(RangeRequest::new(key)).await?.kvs.pop().ok_or(Error::NotFound)?;
@@ -226,7 +226,7 @@ async fn lease_of(client: &Client, key: &str) -> Result<Option<LeaseTimeToLiveRe
             return Ok(None);
         }
         match client.time_to_live(found.lease, false).await {
-            // The key may have moved to another lease.
+            // The key may have moved to another lease meanwhile, so read it again.
             Err(Error::NotFound) => {}
             lease => return lease.map(Some),
         }
@@ -234,7 +234,7 @@ async fn lease_of(client: &Client, key: &str) -> Result<Option<LeaseTimeToLiveRe
     Err(Error::NotFound)
 }
 
-/// Returns the conversion of errors for a call that names the lease `id`.
+/// Returns an error mapper for a call about the lease `id`, which reports `NotFound` as a missing lease.
 pub(super) fn about(id: i64) -> impl Fn(Error) -> CliError {
     move |error| if error == Error::NotFound { CliError::NoLease(id) } else { error.into() }
 }

@@ -12,7 +12,7 @@ use crate::cli::output::{Format, PAIR_HEADER, Printer, escape, json_value};
 /// The most rows of a table. All rows are held in memory to align the columns.
 const MAX_TABLE_ROWS: usize = 10_000;
 
-/// The end of a hint about a key or a prefix with a star that matched nothing.
+/// The suffix of a hint that is printed when a key or prefix containing `*` matched nothing.
 pub(super) const NO_WILDCARD: &str = "; * is not a wildcard, so leave it out";
 
 const LIST_HELP: &str = "\
@@ -56,7 +56,7 @@ pub(crate) fn run(mut args: ListArgs) -> Result<(), CliError> {
     })
 }
 
-/// Prints the keys of a range. Returns their number.
+/// Prints the keys of a range, and returns how many there were.
 pub(super) async fn print(
     client: &Client,
     request: RangeRequest,
@@ -64,8 +64,7 @@ pub(super) async fn print(
 ) -> Result<usize, CliError> {
     let format = format.unwrap_or(Format::Plain);
     let keys_only = request.keys_only;
-    // An import reads this JSON, and would make a lock permanent. Only a leader knows the times,
-    // so a stale read names just the lease, which an import refuses.
+    // JSON lines include each lease's remaining time, because `mokv import` reads them and would otherwise make a leased key, such as a lock, permanent. Only the leader has these times, so a stale read prints just the lease id, and an import rejects such lines.
     let has_times = format == Format::Json && !keys_only && !request.serializable;
 
     let mut printer = Printer::stdout();

@@ -1,4 +1,6 @@
-//! Holds a lock or leads an election, for a command or until a signal: `mokv lock` and `elect`.
+//! Holds a lock or leads an election while a command runs, or until a signal arrives: `mokv lock` and `elect`.
+//!
+//! If the lease cannot be renewed, the command is stopped before the lease can expire, so that two holders never run at once:
 //!
 //! ```text
 //!   share of the TTL   0               1/4               3/4       19/20     1
@@ -28,9 +30,9 @@ pub(crate) const EXIT_LOST: i32 = 75;
 /// The exit code if the lock is not free within `--wait` (EX_CANTCREAT of sysexits.h).
 pub(crate) const EXIT_BUSY: i32 = 73;
 
-/// The wait before the first search for a key without a lease. A lock that is free needs none.
+/// The delay before a waiting candidate first checks whether a key without a lease blocks it. A free lock is acquired sooner, and so costs no check.
 const FIRST_SEARCH_PAUSE: Duration = Duration::from_millis(250);
-/// The limit of the doubling pauses between further searches.
+/// The maximum delay between later checks for a blocking key. The delay doubles after each check.
 const MAX_SEARCH_PAUSE: Duration = Duration::from_mins(1);
 
 const LOCK_HELP: &str = "\
@@ -94,7 +96,7 @@ struct Holder {
 }
 
 impl Holder {
-    /// Refuses `-- $UNSET`, which would hold the lock until a signal and then report success.
+    /// Rejects a `--` that no command follows, as in `-- $UNSET`. That would hold the lock until a signal, and then report success.
     fn refuse_empty_command(&self, alone: impl Fn() -> Advice) -> Result<(), CliError> {
         if !job::is_missing(&self.command) {
             return Ok(());
@@ -107,7 +109,7 @@ impl Holder {
 pub(crate) fn lock(args: &LockArgs) -> Result<(), CliError> {
     args.holder.refuse_empty_command(|| args.holder.client.advice("lock").operand(&args.name))?;
 
-    // No client of etcd reads the value of a lock. It tells operators where the holder runs.
+    // etcd's clients ignore the value of a lock key, so use it to show operators where the holder runs.
     let system = rustix::system::uname();
     let value = format!("{}, process {}", system.nodename().to_string_lossy(), std::process::id());
     campaign(&args.name, &value, &args.holder)
@@ -150,7 +152,8 @@ fn campaign(name: &str, value: &str, holder: &Holder) -> Result<(), CliError> {
             },
             code = give_up(&client, name, &candidate, holder) => code,
         };
-        // Without a command, the end of this process is the only notice of the loss.
+
+        // Without a command, the exit of this process is the only sign that the lock is lost. Do not delay it by trying to release the lock.
         let must_hurry = holder.command.is_empty() && matches!(code, Ok(EXIT_LOST));
         if !must_hurry && let Err(error) = candidate.release().await {
             note!("cannot release {}, so others wait for its TTL: {error}", quote(name));
@@ -159,7 +162,7 @@ fn campaign(name: &str, value: &str, holder: &Holder) -> Result<(), CliError> {
     })
 }
 
-/// Runs beside a waiting candidate, and ends if `--wait` does. Returns the exit code.
+/// Runs while the candidate waits for the lock, and warns of blocking keys that never expire. Returns the exit code once `--wait` is over; without `--wait` it never returns.
 async fn give_up(
     client: &Client,
     name: &str,
@@ -181,21 +184,24 @@ async fn give_up(
             }
         }
     };
+
     match holder.wait {
         Some(wait) => _ = timeout_at(Instant::now() + wait, warn).await,
         None => warn.await,
     }
+
     if let Some(found) = blocker(client, name, candidate).await? {
         note!("gave up waiting: {}", blocked_by(name, &found));
         return Ok(EXIT_BUSY);
     }
-    // The candidate is first, so its election ends this call unless the cluster fails.
+
+    // No key is ahead of the candidate, so it is about to be elected, which cancels this future. If that does not happen within the timeout, the cluster is failing.
     sleep(holder.client.timeout).await;
     Err(Error::DeadlineExceeded { message: format!("cannot confirm the lock {}", quote(name)) }
         .into())
 }
 
-/// Returns a key ahead of the candidate's: one without a lease, or else the holder's.
+/// Returns a key that is ahead of the candidate in the lock's queue. Prefers a key without a lease, and otherwise returns the holder's.
 async fn blocker(
     client: &Client,
     name: &str,
@@ -234,7 +240,7 @@ async fn hold(
     let key = candidate.key().to_owned().into();
     let value = value.to_owned().into();
     let create_revision = candidate.revision().cast_signed();
-    // A closed pipe would count as success, although the lock is released.
+    // Turn any print error into a failure. A closed pipe would otherwise exit with success, although the lock is released.
     print(Some(KeyValue { key, value, create_revision, ..KeyValue::default() }), is_json)
         .map_err(|error| CliError::Failed(error.to_string()))?;
     tokio::select! {
@@ -243,7 +249,7 @@ async fn hold(
     }
 }
 
-/// Runs the command for as long as the lock is safe. Returns the exit code.
+/// Runs the command, and stops it if the lock may be lost. Returns the exit code.
 async fn supervise(
     candidate: &Candidate,
     held_at: u64,
@@ -267,13 +273,13 @@ async fn supervise(
 
     let ttl = candidate.lease().ttl;
     let code = tokio::select! {
-        // After a pause of this process, the command may have ended without the lock.
+        // Check for the loss first. If this process was suspended, both may be ready, and the command may have finished without the lock.
         biased;
         () = candidate.lost(ttl / 4) => None,
         code = job.wait(signals) => Some(code),
     };
 
-    // Only a command that has ended by itself may leave daemons.
+    // Stop all descendants, unless the command exited by itself: only then may its daemons outlive it.
     if code.is_none() || job.was_interrupted() {
         let kill_at = (candidate.lease().valid_until - ttl / 20).min(Instant::now() + ttl / 5);
         job.end(kill_at, signals).await;

@@ -135,15 +135,15 @@ pub(crate) fn member(MemberCommand::Add(args): MemberCommand) -> Result<(), CliE
     })
 }
 
-/// Removes the reservation with these URLs. A server that has taken it is a member, and stays one.
+/// Removes the member entry that `member add` reserved for these URLs. Fails if a server has already joined with it.
 async fn cancel_add(client: &Client, urls: &[String; 1]) -> Result<(), CliError> {
-    // The list of a follower may lack the last change, until it has served a linearizable read.
+    // Make a linearizable read first. Otherwise a follower's member list might lack the latest change.
     client.range(RangeRequest::new("\0")).await?;
 
     let members = client.member_list().await?.members;
     let servers = client.servers().await?;
 
-    // A member without a confirmed address has no URLs for clients either.
+    // An entry without client URLs may also be a real member whose address is unconfirmed, so check the list of servers too.
     let is_reserved = |member: &Member| {
         member.client_urls.is_empty() && servers.iter().all(|server| server.id != member.name)
     };
@@ -183,7 +183,7 @@ pub(crate) fn leave(args: LeaveArgs) -> Result<(), CliError> {
     })
 }
 
-/// Asks for confirmation on the terminal that the member at `endpoint` leaves.
+/// Asks on the terminal for confirmation that the member at `endpoint` should leave.
 async fn confirm_leave(client: &Client, endpoint: &str, args: &LeaveArgs) -> Result<(), CliError> {
     if !io::stdin().is_terminal() {
         let leave =
@@ -225,7 +225,7 @@ pub(crate) fn transfer_leadership(args: TransferLeadershipArgs) -> Result<(), Cl
     })
 }
 
-/// Returns the error of a call that names a member.
+/// Converts the error of a call about the member `name`, and reports `NotFound` as an unknown member.
 fn about_member(name: &str, error: mokv_client::Error) -> CliError {
     match error {
         mokv_client::Error::NotFound => CliError::Missing(format!(

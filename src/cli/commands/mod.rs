@@ -1,4 +1,4 @@
-//! The commands of the program. `cli/mod.rs` says which file has which.
+//! The subcommands of `mokv`. The module doc of `cli` lists which file implements which.
 
 pub(super) mod access;
 pub(super) mod archive;

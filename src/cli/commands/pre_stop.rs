@@ -1,16 +1,14 @@
-//! Delays the end of a pod while the cluster needs it: `mokv pre-stop`, its preStop hook.
+//! `mokv pre-stop`, the Kubernetes preStop hook. It delays the termination of a pod until the cluster can do without its member.
 //!
 //! ```text
 //!   the pod's StatefulSet            the hook
 //!   ------------------------------------------------------------------------------------
-//!   no longer includes the pod       removes the member, after dead members that go too
+//!   no longer includes the pod       removes dead members that are also scaled away, then this one
 //!   is deleted, or has no replicas   returns at once: all pods stop
 //!   still includes the pod           waits until the other voters are healthy
 //! ```
 //!
-//! If a StatefulSet changes during a rollout, Kubernetes before 1.37 stops the next pod without a
-//! check of the others. Without the wait, two of three members would be down. The StatefulSet may
-//! change during the wait, too, so the hook reads it again before each decision.
+//! If a StatefulSet changes during a rollout, Kubernetes before 1.37 stops the next pod without checking the other pods. Without the wait, two of three members would be down. The StatefulSet may also change during the wait, so the hook reads it again before each decision.
 
 use std::fs::OpenOptions;
 use std::io::Write;
@@ -24,21 +22,19 @@ use crate::cli::client::ClientArgs;
 use crate::cli::exit::{CliError, failed, usage};
 use crate::cli::input::values::time_limit;
 
-/// After this time a healthy majority is enough: one dead member must not stop a rollout.
+/// How long the hook waits for all other voters to be healthy. After that a healthy majority is enough, so that one dead member cannot block a rollout.
 const ALL_HEALTHY_LIMIT: Duration = Duration::from_mins(1);
-/// The time limit after a rollback. It replaces the pods in the order of their ordinals, so a
-/// broken pod may have to wait for the end of this one.
+/// The remaining time limit once the rollout has been rolled back. Kubernetes replaces pods in the order of their ordinals, so the broken pod may not be replaced until this pod has stopped.
 const ROLLBACK_LIMIT: Duration = Duration::from_secs(30);
-/// After this time without a response of the API, the hook assumes that the pod starts again.
+/// If the Kubernetes API has not responded within this time, the hook assumes that the pod will be restarted.
 const API_LIMIT: Duration = Duration::from_mins(1);
-/// The cluster must be able to spare a pod for this time multiplied by its ordinal. A rollout goes
-/// from the highest ordinal to the lowest, so if two pods stop at once, a later rollout stopped the
-/// higher one. It also decides later, and finds the other one down.
+/// A pod stops only after it has been safe to stop for its ordinal times this duration, so that two pods do not both decide to stop.
+///
+/// A rollout goes from the highest ordinal to the lowest. If two pods terminate at once, the higher one therefore belongs to a later rollout. It waits longer, and then sees that the lower one is down.
 const STAGGER: Duration = Duration::from_secs(2);
-/// The time that each pod waits in addition. Its Service sends it new connections until each kube-proxy
-/// has synced, by default once a second.
+/// An extra wait for every pod. The Service keeps routing new connections to a terminating pod until each kube-proxy has synced, by default once per second.
 const ROUTING_DELAY: Duration = Duration::from_secs(2);
-/// If the majority is lost for this time, the pod may stop. An election takes less.
+/// If the cluster has had no majority for this long, waiting does not help, and the pod may stop. An election takes less time.
 const NO_MAJORITY_TIME: Duration = Duration::from_secs(10);
 /// The pause between two checks.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -61,14 +57,14 @@ pub(crate) struct PreStopArgs {
     client: ClientArgs,
 }
 
-/// The state of a pod after Kubernetes has stopped it.
+/// Why Kubernetes is terminating this pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fate {
-    /// The StatefulSet was scaled down below it.
+    /// The StatefulSet was scaled down, and no longer includes this pod's ordinal.
     Removed,
     /// All pods of the StatefulSet stop.
     Stopped,
-    /// The StatefulSet starts it again.
+    /// The StatefulSet will start the pod again.
     Restarted,
 }
 
@@ -76,9 +72,9 @@ enum Fate {
 #[derive(Clone, Debug, Default)]
 struct Others {
     total: usize,
-    /// The names of the unhealthy ones.
+    /// The names of the unhealthy voters.
     unhealthy: Vec<String>,
-    /// The names of those whose pods the StatefulSet no longer includes.
+    /// The names of the voters whose pods the StatefulSet no longer includes.
     leaving: Vec<String>,
 }
 
@@ -88,12 +84,13 @@ struct Hook {
     pod: Pod,
     began: Instant,
     deadline: Instant,
-    /// The last answer of the API.
+    /// The StatefulSet as last read from the Kubernetes API.
     set: Option<StatefulSet>,
-    /// The time since which the cluster can spare the member.
+    /// Since when it has been continuously safe to stop this member.
     spared_since: Option<Instant>,
     /// The error of the last call that failed.
     last_error: Option<Error>,
+    /// The last logged line, to suppress repeats.
     last_line: String,
 }
 
@@ -101,6 +98,7 @@ pub(crate) fn run(args: PreStopArgs) -> Result<(), CliError> {
     let [endpoint] = &args.client.endpoints()[..] else {
         return Err(usage!("--endpoints must be the one address of the member in this pod"));
     };
+
     let endpoint = endpoint.clone();
     let pod = Pod::from_env()?;
     let began = Instant::now();
@@ -116,6 +114,7 @@ pub(crate) fn run(args: PreStopArgs) -> Result<(), CliError> {
             last_error: None,
             last_line: String::new(),
         };
+
         while !timeout_at(hook.deadline.into(), hook.may_stop()).await.unwrap_or(false) {
             if Instant::now() >= hook.deadline {
                 return hook.give_up();
@@ -127,19 +126,19 @@ pub(crate) fn run(args: PreStopArgs) -> Result<(), CliError> {
 }
 
 impl Hook {
-    /// Prepares the cluster for the end of the pod, as far as possible now. Returns whether it may
-    /// stop.
+    /// Takes the steps that are possible now to prepare the cluster for the pod's termination. Returns whether the pod may stop.
     async fn may_stop(&mut self) -> bool {
         match self.pod.stateful_set() {
             Ok(Answer::Found(set)) => self.update(set),
             Ok(Answer::Deleted) => return true,
-            // When a release is uninstalled, the role is deleted together with the StatefulSet.
+            // Uninstalling a Helm release deletes the pod's RBAC role together with the StatefulSet.
             Ok(Answer::Forbidden) => {
                 self.log("this pod may not read its StatefulSet; its member stays in the cluster");
                 return true;
             }
             Err(error) => self.log(&error.to_string()),
         }
+
         match self.fate() {
             Some(Fate::Stopped) => true,
             Some(Fate::Removed) => self.leave().await,
@@ -148,13 +147,13 @@ impl Hook {
         }
     }
 
-    /// Returns the pod's fate, or `None` if the API has not answered yet.
+    /// Returns why the pod is terminating, or `None` if the Kubernetes API has not responded yet.
     fn fate(&self) -> Option<Fate> {
         self.set.as_ref().map(|set| fate(self.pod.ordinal, set))
     }
 
     fn update(&mut self, set: StatefulSet) {
-        // The pod still has the old revision, so the rollout did not end: it was rolled back.
+        // This pod has not been replaced yet, so the rollout cannot have completed. It must have been rolled back.
         if self.set.as_ref().is_some_and(StatefulSet::is_rolling_out) && !set.is_rolling_out() {
             self.deadline = self.deadline.min(Instant::now() + ROLLBACK_LIMIT);
         }
@@ -168,6 +167,7 @@ impl Hook {
         if !self.remove_dead(&others).await {
             return false;
         }
+
         let staying = others.total - others.leaving.len();
         let down = others.unhealthy.iter().filter(|name| !others.leaving.contains(name)).count();
         if down > 0 && down >= staying.div_ceil(2) {
@@ -175,7 +175,7 @@ impl Hook {
             return false;
         }
 
-        // A member that stops without leaving would be worse, so this wait ends in time.
+        // Wait at most half of the hook's time limit: stopping without having left would be worse than leaving while another member is down.
         let patience = ALL_HEALTHY_LIMIT.min((self.deadline - self.began) / 2);
         if down > 0 && self.began.elapsed() < patience {
             self.log("a member that stays is not healthy; waiting for it");
@@ -212,7 +212,7 @@ impl Hook {
         true
     }
 
-    /// Returns whether the cluster has been able to spare the member for some time.
+    /// Returns whether it has been safe to stop this member for long enough. Meanwhile removes dead members that were scaled away.
     async fn can_be_spared(&mut self) -> bool {
         let Some(others) = self.others().await else { return true };
         if !others.leaving.is_empty() {
@@ -221,6 +221,7 @@ impl Hook {
             self.log(&format!("waiting until {} left the cluster", others.leaving.join(" ")));
             return false;
         }
+
         if !others.can_spare_one(self.began.elapsed()) {
             self.spared_since = None;
             let names = others.unhealthy.join(" ");
@@ -230,28 +231,30 @@ impl Hook {
             ));
             return false;
         }
+
         let staggered = ROUTING_DELAY + self.pod.ordinal * STAGGER;
         let settled = if others.have_majority() { staggered } else { NO_MAJORITY_TIME };
         self.spared_since.get_or_insert_with(Instant::now).elapsed() >= settled
     }
 
-    /// Returns the state of the other voters, or `None` if no member answers.
+    /// Returns the state of the other voters, or `None` if no member responds.
     async fn others(&self) -> Option<Others> {
         let end = self.set.as_ref().map_or(u32::MAX, |set| set.spec.end());
         let servers = self.client.servers().await.ok()?;
-        // A server that lost its disk has the name of its old self, which may still be a voter.
+        // Identify this member by node id if possible. A server that lost its disk has the same name as its former member, which may still be a voter.
         let own = self.client.status(&self.endpoint).await.map(|status| status.node_id);
         let is_own = |server: &Server| match &own {
             Ok(id) => server.node_id == *id,
             Err(_) => server.id == self.pod.name,
         };
+
         let mut others = Others::default();
         for voter in servers.into_iter().filter(|server| server.is_voter && !is_own(server)) {
             others.total += 1;
             if self.pod.ordinal_of(&voter.id).is_some_and(|ordinal| ordinal >= end) {
                 others.leaving.push(voter.id.clone());
             }
-            // Another server may have taken the address.
+            // Compare the node id, because another server may have taken over the address.
             let status = self.client.status(&voter.rpc_addr).await;
             let is_there = status.is_ok_and(|status| status.node_id == voter.node_id);
             if !is_there || !self.client.health(&voter.rpc_addr, "").await.unwrap_or(false) {
@@ -261,7 +264,7 @@ impl Hook {
         Some(others)
     }
 
-    /// Ends the hook at its deadline.
+    /// Returns the hook's result once its deadline has passed. Only a member that failed to leave is an error.
     fn give_up(&mut self) -> Result<(), CliError> {
         let refusal = self
             .last_error
@@ -288,8 +291,7 @@ impl Hook {
         self.last_error = Some(error);
     }
 
-    /// Writes a line to the log of the container, unless it repeats the last one. Kubernetes shows
-    /// the output of a hook only if it fails.
+    /// Writes a line to the container's log, unless it repeats the previous one. The hook's own output would not do: Kubernetes shows it only if the hook fails.
     fn log(&mut self, line: &str) {
         if self.last_line == line {
             return;
@@ -317,12 +319,12 @@ fn fate(ordinal: u32, StatefulSet { metadata, spec, .. }: &StatefulSet) -> Fate 
 }
 
 impl Others {
-    /// Returns whether the healthy ones and the member in this pod are a majority.
+    /// Returns whether the healthy other voters, together with the member in this pod, are a majority.
     fn have_majority(&self) -> bool {
         self.total - self.unhealthy.len() + 1 >= self.majority()
     }
 
-    /// Returns whether the member may stop after it has waited for `waited`.
+    /// Returns whether this pod's member may stop after waiting for `waited`. It may if all other voters are healthy, if the majority is lost anyway, or if a majority stays healthy and the wait has been long enough.
     fn can_spare_one(&self, waited: Duration) -> bool {
         let healthy = self.total - self.unhealthy.len();
         self.unhealthy.is_empty()
@@ -330,6 +332,7 @@ impl Others {
             || healthy >= self.majority() && waited >= ALL_HEALTHY_LIMIT
     }
 
+    /// Returns the quorum size of the cluster, which has `total + 1` voters.
     fn majority(&self) -> usize {
         self.total.div_ceil(2) + 1
     }
@@ -377,7 +380,7 @@ mod tests {
         for (total, healthy, waited, expected) in [
             (0, 0, soon, true),
             (2, 2, soon, true),
-            // The last majority.
+            // Stopping this member would lose the majority.
             (2, 1, later, false),
             // The majority is lost already.
             (2, 0, soon, true),

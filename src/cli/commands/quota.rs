@@ -81,7 +81,7 @@ pub(crate) fn run(command: &QuotaCommand) -> Result<(), CliError> {
     }
 }
 
-/// Sets a quota, and warns if its prefix exceeds it already.
+/// Sets a quota, and warns if the keys with the prefix already exceed it.
 pub(super) async fn set(client: &Client, prefix: &str, quota_bytes: u64) -> Result<(), CliError> {
     let used_bytes = client.set_quota(prefix, quota_bytes).await.map_err(explain)?;
     if used_bytes > quota_bytes {
@@ -94,7 +94,7 @@ pub(super) async fn set(client: &Client, prefix: &str, quota_bytes: u64) -> Resu
     Ok(())
 }
 
-/// Names the cause if a cluster lacks the calls for quotas.
+/// Converts the error of a quota call, with an explanation if the cluster does not implement quotas.
 pub(super) fn explain(error: Error) -> CliError {
     if !error.is_unimplemented() {
         return error.into();
@@ -116,7 +116,7 @@ pub(super) fn prefix(text: &str) -> Result<String, String> {
     }
 }
 
-/// Parses the size of a quota. Elsewhere 0 means no limit, so it is refused as ambiguous.
+/// Parses the size of a quota. Rejects 0 as ambiguous, because other settings use it to mean "no limit".
 pub(super) fn size(text: &str) -> Result<u64, String> {
     match values::size(text)? {
         0 => Err(

@@ -1,4 +1,4 @@
-//! Brings a cluster back that has lost its majority: `mokv recover`.
+//! Recovers a cluster that has lost its majority, by forcing a new cluster from one surviving member: `mokv recover`.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -93,6 +93,7 @@ pub(crate) fn run(args: &RecoverArgs) -> Result<(), CliError> {
     } else if !args.yes {
         confirm_blocking("Are the silent members lost for good?")?;
     }
+
     note!("restarting the member in a new cluster");
     note!("once it has restarted, ending this command no longer cancels the recovery");
     let outcome = session
@@ -116,6 +117,7 @@ fn describe(plan: &RecoveryPlan, bump: u64) -> String {
         0 => "New writes will reuse the revisions of lost ones.",
         _ => "The revision will rise above the lost ones, and watchers must list their keys again.",
     };
+
     format!(
         "this member:      {name}, whose log ends in term {}, at index {}\n\
          its revision:     {revision}\n\
@@ -180,7 +182,7 @@ fn rejoin(settings: &Settings, is_dry_run: bool) -> Result<(), CliError> {
     print(text.as_bytes())
 }
 
-/// Returns names as `--lost` takes them.
+/// Joins `names` with commas, the format that `--lost` accepts.
 fn list(names: &BTreeSet<String>) -> String {
     if names.is_empty() {
         return "none".to_owned();

@@ -1,4 +1,4 @@
-//! Lets a member start again after a forced cluster has stopped it: `mokv resume`.
+//! Lets a member start again after a forced recovery has fenced it: `mokv resume`.
 
 use std::path::PathBuf;
 

@@ -16,7 +16,7 @@ pub(crate) fn run(args: ServeArgs) -> Result<(), CliError> {
     start(settings, Box::new(reread), warnings, etcd::unread_variables())
 }
 
-/// Starts the log, with `warning` as its first line, and runs the server.
+/// Starts logging and runs the server. `warning` is logged first, then `warnings`.
 pub(super) fn start(
     settings: Settings,
     reread: Reread,

@@ -1,4 +1,4 @@
-//! Asks all members for their status, and judges whether they are one healthy cluster.
+//! `mokv status`: fetches the status of every member, and checks that they form one healthy cluster.
 
 use std::io::Write;
 use std::time::{Duration, Instant};
@@ -11,14 +11,14 @@ use crate::cli::client::{ClientArgs, check_credentials, has_lost_majority, lost_
 use crate::cli::exit::{CliError, note, warning};
 use crate::cli::output::{Format, Printer, escape, print_with};
 
-/// The least time in which a healthy member applies what is committed, and an election ends.
+/// The minimum time that members get to apply committed entries and finish an election, before their state counts as a fault.
 const SETTLE_LIMIT: Duration = Duration::from_secs(1);
-/// The pause between two rounds of requests within that time.
+/// The pause between two rounds of status requests while waiting for the members to settle.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The role of a restored server that waits for the other members, which are started next.
+/// The role of a restored server that is waiting for the other restored members to start.
 const RESTORED: &str = "restored";
 const NON_VOTER: &str = "non-voter";
-/// The share of the memory limit at which the alert `MokvMemoryFilling` fires.
+/// The percentage of the memory limit at which the alert `MokvMemoryFilling` fires.
 const FILLING_PERCENT: u64 = 80;
 
 const STATUS_HELP: &str = "\
@@ -87,7 +87,7 @@ struct StatusFields<'a> {
     lacks_inodes: bool,
 }
 
-/// The address of a member and its response.
+/// The address of a member, and the result of requesting its status.
 type Answer = (String, Result<Status, Error>);
 
 pub(crate) fn run(mut args: StatusArgs) -> Result<(), CliError> {
@@ -97,20 +97,25 @@ pub(crate) fn run(mut args: StatusArgs) -> Result<(), CliError> {
         clients.dedup_by(|a, b| a.0 == b.0);
         let (_, client) = &clients[0];
         let mut answers = ask(client, clients.iter().map(|(addr, _)| addr.clone())).await;
+
+        // Take the member list from the most up-to-date endpoint.
         let newest = answered(&answers).max_by_key(|(_, it)| (it.term, it.commit_index));
         let newest = newest.and_then(|(addr, status)| {
             let (_, client) = clients.iter().find(|(endpoint, _)| endpoint == addr)?;
             Some((client, status.clone()))
         });
+
         let mut members = Vec::new();
         let mut beyond_tunnel = Vec::new();
         if let Some((client, status)) = newest {
             members = client.servers().await?;
             beyond_tunnel = discover(client, &status, &members, &mut answers).await;
         }
+
         let mut faults = settle(client, &mut answers).await;
         let unlocated = unlocated(&members, &answers);
         faults.splice(..0, unlocated.iter().map(|member| lacks_address(member)));
+
         let mut shown = [&answers[..], &beyond_tunnel].concat();
         shown.sort_by(|a, b| a.0.cmp(&b.0));
         let format = args.client.output.unwrap_or(Format::Table);
@@ -123,17 +128,18 @@ pub(crate) fn run(mut args: StatusArgs) -> Result<(), CliError> {
                  the leader reports that they have stored its log"
             );
         }
+
         answered(&answers).for_each(|(_, status)| tell_remarks(status));
         tell_lags(&answers);
         members.retain(|it| beyond_tunnel.iter().all(|(addr, _)| *addr != it.rpc_addr));
         judge(&answers, &Vec::from_iter(members.iter().map(|it| &*it.node_id)), faults)?;
         check_credentials(client).await?;
-        // A closed pipe counts as success, so it must not hide a fault.
+        // The result of printing comes last: a closed pipe exits with success, which must not hide a fault.
         printed
     })
 }
 
-/// Returns the members that cannot be asked: they are listed without an address, and no endpoint leads to them.
+/// Returns the members whose status cannot be requested: they are listed without an address, and none of the endpoints turned out to be them.
 fn unlocated<'a>(members: &'a [Server], answers: &[Answer]) -> Vec<&'a Server> {
     let is_silent = |member: &Server| answered(answers).all(|(_, it)| it.node_id != member.node_id);
     members.iter().filter(|member| member.rpc_addr.is_empty() && is_silent(member)).collect()
@@ -143,7 +149,7 @@ fn lacks_address(member: &Server) -> String {
     format!("{} has no confirmed address: the server that lists it has not reached it", member.id)
 }
 
-/// Says how many committed entries each non-voter has yet to apply.
+/// Prints how many committed entries each non-voter has yet to apply.
 fn tell_lags(answers: &[Answer]) {
     let committed = answered(answers).map(|(_, status)| status.commit_index).max().unwrap_or(0);
     let following = answered(answers)
@@ -154,11 +160,12 @@ fn tell_lags(answers: &[Answer]) {
     }
 }
 
-/// Names what does not change the exit code.
+/// Prints the notes and warnings in a member's status that do not affect the exit code.
 fn tell_remarks(status: &Status) {
     let Status { slow_disk_ms, slow_link_ms, .. } = status;
     let name = escape(status.name.as_bytes());
     let peer = escape(status.slow_peer.as_bytes());
+
     if status.role == RESTORED {
         note!("{name} takes no write yet: {}", escape(status.unready.as_bytes()));
     }
@@ -171,6 +178,7 @@ fn tell_remarks(status: &Status) {
     for warning in &status.certificate_warnings {
         warning!("{name}: {}", escape(warning.as_bytes()));
     }
+
     let percent =
         status.occupied_memory_bytes.saturating_mul(100).checked_div(status.max_memory_bytes);
     if let Some(percent @ FILLING_PERCENT..) = percent {
@@ -204,12 +212,14 @@ async fn ask(client: &Client, addrs: impl Iterator<Item = String>) -> Vec<Answer
     answers
 }
 
+/// Returns the address and status of each request that succeeded.
 fn answered(answers: &[Answer]) -> impl Iterator<Item = (&String, &Status)> + Clone {
     answers.iter().filter_map(|(addr, answer)| Some((addr, answer.as_ref().ok()?)))
 }
 
-/// Adds the other members that `source`, the endpoint of `client`, knows. If that endpoint is a
-/// tunnel, returns the members that follow the leader but cannot be reached instead of adding them.
+/// Fetches the status of the `members` that are not in `answers` yet, and adds them. `source` is the status of the endpoint that `client` calls.
+///
+/// If that endpoint is a tunnel, other members may be healthy but unreachable from here. Those that follow the leader are returned instead of added.
 async fn discover(
     client: &Client,
     source: &Status,
@@ -222,18 +232,21 @@ async fn discover(
             Err(_) => *addr == member.rpc_addr,
         })
     };
+
     let located = members.iter().filter(|member| !member.rpc_addr.is_empty() && !is_asked(member));
     let asked =
         located.map(|it| async { (ask_member(client, it, &source.cluster_id).await, it.clone()) });
     let found = join_all(asked).await;
+
     let mut alive = Vec::new();
-    // Where the advertised addresses work, a member must also answer clients.
+    // Assume a tunnel only if the endpoint's own member is unreachable at its advertised address. Otherwise an unreachable member is a real fault.
     if found.iter().any(|(answer, _)| answer.is_err())
         && let Some(own) = members.iter().find(|member| member.node_id == source.node_id)
         && ask_member(client, own, &source.cluster_id).await.is_err()
     {
         alive = following(client, source.commit_index).await;
     }
+
     let mut beyond_tunnel = Vec::new();
     for (answer, member) in found {
         match answer.is_err() && alive.contains(&member.node_id) {
@@ -244,7 +257,7 @@ async fn discover(
     beyond_tunnel
 }
 
-/// Returns the node ids of the members that have stored `committed`, and answer the leader from now on.
+/// Returns the node ids of the members that have stored the log up to `committed`, and that send the leader a message during this call.
 async fn following(client: &Client, committed: u64) -> Vec<String> {
     let start = Instant::now();
     loop {
@@ -259,14 +272,14 @@ async fn following(client: &Client, committed: u64) -> Vec<String> {
     }
 }
 
-/// Counts only a message from the second half of the wait: an earlier one may have been in flight.
+/// Returns whether `member` has the committed log and is alive. Only a message from the second half of the wait counts, because an earlier one may have been in flight when the member died.
 fn follows(member: &MemberProgress, committed: u64, waited: Duration) -> bool {
     member.match_index >= committed
         && waited >= POLL_INTERVAL
         && Duration::from_millis(member.silent_ms) < waited / 2
 }
 
-/// Requests the status at an advertised address. Fails if another server answers there.
+/// Requests the status at a member's advertised address. Fails if another server responds there.
 async fn ask_member(client: &Client, member: &Server, cluster: &str) -> Result<Status, Error> {
     let status = client.status(&member.rpc_addr).await?;
     let other = match status.cluster_id == cluster {
@@ -278,8 +291,7 @@ async fn ask_member(client: &Client, member: &Server, cluster: &str) -> Result<S
     Err(Error::Unavailable { message, is_tls_failure: false })
 }
 
-/// Asks the members again until they show no fault, or have had the time to settle. Returns the
-/// remaining faults.
+/// Polls the members until they show no fault, or the time to settle is over. Returns the remaining faults.
 async fn settle(client: &Client, answers: &mut Vec<Answer>) -> Vec<String> {
     let committed = answered(answers).map(|(_, status)| status.commit_index).max().unwrap_or(0);
     let settle_ms = answered(answers).map(|(_, status)| status.settle_ms).max().unwrap_or(0);
@@ -298,11 +310,13 @@ async fn settle(client: &Client, answers: &mut Vec<Answer>) -> Vec<String> {
                 }
             }
         }
-        // A leader that has just lost its majority needs a moment to notice.
+
+        // If only a minority responded, keep polling: a leader that has just lost its majority takes some time to notice.
         let is_minority = (1..=answers.len() / 2).contains(&answered(answers).count());
         if found.is_empty() && !is_minority || Instant::now() >= deadline {
             return found;
         }
+
         tokio::time::sleep(POLL_INTERVAL).await;
         let addrs = answers.extract_if(.., |(_, answer)| answer.is_ok()).map(|(addr, _)| addr);
         let again = ask(client, addrs).await;
@@ -310,7 +324,7 @@ async fn settle(client: &Client, answers: &mut Vec<Answer>) -> Vec<String> {
     }
 }
 
-/// Returns what keeps the servers that answered from being one cluster that has applied `committed`.
+/// Returns the reasons why the servers that responded are not one healthy cluster that has applied the log up to `committed`.
 fn faults(answers: &[Answer], committed: u64) -> Vec<String> {
     let mut joined = answered(answers).filter(|(_, status)| !status.cluster_id.is_empty());
     if let Some((addr, first)) = joined.next()
@@ -319,7 +333,7 @@ fn faults(answers: &[Answer], committed: u64) -> Vec<String> {
         return vec![format!("{addr} and {other} belong to different clusters")];
     }
 
-    // The remedy for a lost majority includes the caveats of all members.
+    // The message for a lost majority already includes every member's note, so the faults below omit them in that case.
     let statuses = answered(answers).map(|(_, status)| status);
     let is_majority_lost = has_lost_majority(statuses.clone());
     let remedy = is_majority_lost.then(|| lost_majority(statuses));
@@ -350,6 +364,7 @@ fn faults(answers: &[Answer], committed: u64) -> Vec<String> {
         };
         Some(format!("{} ({addr}) {problem}{cause}", status.name))
     };
+
     let dialed = answered(answers).filter(|(_, status)| !status.former_members.is_empty());
     let former = dialed.map(|(_, status)| {
         let name = &status.name;
@@ -358,6 +373,7 @@ let servers = status.former_members.join(", ");
     });
     let second = answered(answers).find(|(_, it)| it.has_lasting_foreign_server);
     let others = former.chain(second.map(|(_, status)| second_cluster(status)));
+
     answered(answers)
         .filter_map(fault)
         .chain(no_space(answers))
@@ -366,7 +382,7 @@ let servers = status.former_members.join(", ");
         .collect()
 }
 
-/// Describes the alarms for which new values are refused.
+/// Describes the NOSPACE alarms, which make the cluster reject new values.
 fn no_space(answers: &[Answer]) -> impl Iterator<Item = String> {
     let memory =
         ("memory", "the memory is full or the quota is reached", "delete keys, or raise the limit");
@@ -394,8 +410,7 @@ fn second_cluster(Status { name, foreign_servers, .. }: &Status) -> String {
     )
 }
 
-/// Returns an error if a member did not respond or has a fault, so that scripts can check the exit
-/// code. Members are counted by their `node_ids`, because several endpoints may lead to one.
+/// Returns an error if a member did not respond or has a fault, so that scripts can check the exit code. Members are counted by their `node_ids`, because several endpoints may lead to the same member.
 fn judge(answers: &[Answer], node_ids: &[&str], mut faults: Vec<String>) -> Result<(), CliError> {
     let silent: Vec<_> = answers.iter().filter_map(|(_, answer)| answer.as_ref().err()).collect();
     if let Some(first) = silent.first() {
@@ -411,6 +426,7 @@ fn judge(answers: &[Answer], node_ids: &[&str], mut faults: Vec<String>) -> Resu
                 "no member answered ({first}); --endpoints names the members, and `mokv dev` starts a cluster on this machine"
             )));
         }
+
         let is_silent = |id: &str| answered(answers).all(|(_, status)| status.node_id != id);
         let who = match node_ids.iter().filter(|id| is_silent(id)).count() {
             0 => format!("{count} of {total} endpoints"),
@@ -418,6 +434,7 @@ fn judge(answers: &[Answer], node_ids: &[&str], mut faults: Vec<String>) -> Resu
         };
         faults.insert(0, format!("{who} did not answer ({first})"));
     }
+
     if faults.is_empty() {
         return Ok(());
     }
@@ -445,7 +462,7 @@ fn print_status(
     }
 }
 
-/// Returns the format of a member's store, if the member knows it.
+/// Returns the format of a member's store, or `None` while it is recovering and the rest of its log may still raise the format.
 fn store_format(status: &Status) -> Option<u32> {
     let may_be_higher = status.recovering && status.store_format < status.latest_store_format;
     (!may_be_higher).then_some(status.store_format)

@@ -1,4 +1,4 @@
-//! Makes a CA, and the certificates of members and clients: `mokv tls`.
+//! Creates a CA, and issues the certificates of members and clients: `mokv tls`.
 
 use std::net::{IpAddr, Ipv6Addr};
 use std::path::{Path, PathBuf};
@@ -19,7 +19,7 @@ use crate::server::certificates::{
 };
 use crate::server::host_and_port;
 
-/// The longest common name of RFC 5280.
+/// The maximum length of a common name, from RFC 5280.
 const MAX_NAME_CHARS: usize = 64;
 const MAX_DAYS: i64 = 36_500;
 const SETTINGS_FILE: &str = "settings.yaml";
@@ -111,14 +111,14 @@ fn member(args: &MemberArgs) -> Result<(), CliError> {
     let first_host = dialed_host(&holder.hosts).cloned();
 
     if !args.hosts.is_empty() {
-        // The peer name comes last, where a renewal finds it. Other tools may put it elsewhere.
+        // `mokv tls` puts the peer name last, so a renewal keeps the last name. Other tools may put it elsewhere, so prefer the expected name if the certificate has it.
         let last = holder.hosts.last().filter(|_| !holder.hosts.contains(&args.peer_name));
         let peer_name = last.unwrap_or(&args.peer_name).clone();
         holder.hosts = args.hosts.iter().cloned().chain([peer_name]).collect();
     }
     args.issuing.issue(&args.name, &holder, (!args.issuing.renew).then(|| settings(args)))?;
 
-    // The member may be about to move, so this is no error.
+    // Only warn if the old host is missing, because the member may be about to move to another address.
     if args.issuing.renew
         && let Some(host) = bound_host(&folder).or(first_host)
         && !certifies_host(&folder, &host)
@@ -133,7 +133,7 @@ fn member(args: &MemberArgs) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Returns the host that peers dial.
+/// Returns the host that peers dial: the first that is not a wildcard.
 fn dialed_host(hosts: &[String]) -> Option<&String> {
     hosts.iter().find(|host| !host.starts_with('*'))
 }
@@ -150,7 +150,7 @@ fn bound_host(folder: &Path) -> Option<String> {
 }
 
 impl Issuing {
-    /// Returns the holder of the certificate to renew, or a new one without hosts.
+    /// Returns the subject of the existing certificate with `--renew`, or else a new subject without hosts.
     fn holder(&self, name: &str, is_member: bool) -> Result<Holder, CliError> {
         if !self.renew {
             return Ok(Holder { common_name: name.to_owned(), hosts: Vec::new(), is_member });
@@ -215,7 +215,7 @@ fn settings(args: &MemberArgs) -> String {
     lines
 }
 
-/// Parses a common name, which also names a folder.
+/// Parses a common name. It is also used as a folder name, so it must be valid as one.
 fn name(text: &str) -> Result<String, String> {
     let is_folder =
         !text.starts_with('.') && !text.contains('/') && !text.contains(char::is_control);

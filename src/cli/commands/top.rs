@@ -13,15 +13,15 @@ use crate::cli::client::ClientArgs;
 use crate::cli::exit::{CliError, note};
 use crate::cli::output::{self, Format, Printer, escape, json_value};
 
-/// The pause between two questions. The members report at that interval.
+/// The pause between two requests. Members report their counters at the same interval.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// The time that a single report covers at least.
+/// The minimum time over which a one-off report counts calls.
 const COUNTED_MS: u64 = 5_000;
-/// The longest wait for that.
+/// The longest wait for a one-off report to cover [`COUNTED_MS`].
 const MAX_WAIT: Duration = Duration::from_secs(7);
-/// The rows of each table in a single report.
+/// The default number of rows per table in a one-off report.
 const ROWS: usize = 10;
-/// The lines of a screen that are no rows.
+/// The number of screen lines taken by the summary, headers and blank lines rather than by rows.
 const FRAME_LINES: usize = 12;
 /// The most characters of a name in a table.
 const CELL_CHARS: usize = 48;
@@ -58,7 +58,7 @@ pub(crate) struct TopArgs {
     client: ClientArgs,
 }
 
-// In the order of `amounts`.
+// The variants must be in the order of the array that `amounts` returns, because they are used as indexes into it.
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
 enum Sort {
     Calls,
@@ -76,12 +76,14 @@ pub(crate) fn run(mut args: TopArgs) -> Result<(), CliError> {
         if !args.once && !is_json && io::stdout().is_terminal() {
             return follow(&client, args).await;
         }
+
         let began = Instant::now();
         let mut top = client.top().await?;
         while top.counted_ms < COUNTED_MS && began.elapsed() < MAX_WAIT {
             sleep(INTERVAL / 2).await;
             top = client.top().await?;
         }
+
         arrange(&mut top, args.sort, args.limit.unwrap_or(ROWS));
         let mut printer = Printer::stdout();
         match is_json {
@@ -92,7 +94,7 @@ pub(crate) fn run(mut args: TopArgs) -> Result<(), CliError> {
     })
 }
 
-/// Draws the tables until a signal ends the process. A cluster in trouble may leave questions unanswered.
+/// Redraws the tables until a signal ends the process. Keeps going if the cluster is unavailable or times out.
 async fn follow(client: &Client, args: &TopArgs) -> Result<(), CliError> {
     let mut answer = Ok(client.top().await?);
     loop {
@@ -103,7 +105,8 @@ async fn follow(client: &Client, args: &TopArgs) -> Result<(), CliError> {
                 let fitting =
                     if lines == 0 { ROWS } else { usize::saturating_sub(lines, FRAME_LINES) / 4 };
                 arrange(&mut top, args.sort, args.limit.unwrap_or(fitting.max(1)));
-                // The screen is cleared, and long lines do not wrap.
+
+                // ANSI escapes: move the cursor home, clear the screen, and turn off line wrapping.
                 let mut screen = b"\x1b[H\x1b[J\x1b[?7l".to_vec();
                 print(&top, &mut Printer::new(&mut screen))?;
                 screen.extend_from_slice(b"\x1b[?7h");
@@ -114,6 +117,7 @@ async fn follow(client: &Client, args: &TopArgs) -> Result<(), CliError> {
             }
             Err(error) => return Err(error.into()),
         }
+
         sleep(INTERVAL).await;
         answer = client.top().await;
     }
@@ -122,10 +126,11 @@ async fn follow(client: &Client, args: &TopArgs) -> Result<(), CliError> {
 /// Sorts the tables, and keeps their first rows.
 fn arrange(top: &mut Top, sort: Sort, limit: usize) {
     let totals = amounts(top.total);
-    // `max` skips the share of a total of zero.
+    // A total of zero gives a share of NaN, which `f64::max` ignores.
     let share = |row: &TopRow| {
         amounts(row.rates).iter().zip(totals).map(|(own, total)| own / total).fold(0.0, f64::max)
     };
+    // `Sort::Share` has no index in `amounts`, so all rates tie and the share decides.
     let rate = |row: &TopRow| amounts(row.rates).get(sort as usize).copied().unwrap_or(0.0);
     for rows in [&mut top.clients, &mut top.prefixes, &mut top.keys] {
         rows.sort_by(|a, b| rate(b).total_cmp(&rate(a)).then(share(b).total_cmp(&share(a))));
@@ -150,6 +155,7 @@ fn print(top: &Top, printer: &mut Printer<impl io::Write>) -> Result<(), CliErro
         let names = top.missing_members.join(", ");
         printer.line(format_args!("no answer from: {}", escape(names.as_bytes())))?;
     }
+
     let client = |row: &TopRow| {
         let call = example(row);
         let [calls, bytes, time, errors] = rate_cells(row.rates);
@@ -168,6 +174,7 @@ fn print(top: &Top, printer: &mut Printer<impl io::Write>) -> Result<(), CliErro
     printer.line(format_args!(""))?;
     let header = ["CLIENT", "USER", "CALLS", "BYTES", "TIME", "ERRORS", "MAIN CALL", "AGENT"];
     printer.table(&header, top.clients.iter().map(client))?;
+
     for (title, rows) in [("PREFIX", &top.prefixes), ("KEY", &top.keys)] {
         let cells = |row: &TopRow| {
             let call = example(row);
@@ -181,6 +188,7 @@ fn print(top: &Top, printer: &mut Printer<impl io::Write>) -> Result<(), CliErro
             [title, "CALLS", "BYTES", "TIME", "ERRORS", "METHOD", "MAIN CLIENT", "USER", "AGENT"];
         printer.table(&header, rows.iter().map(cells))?;
     }
+
     let watches = top.watches.iter().map(|watch| {
         let call = watch.call.clone().unwrap_or_default();
         let [address, user, agent] = caller(&call);
@@ -210,7 +218,7 @@ fn keys(TopCall { key, range_end, .. }: &TopCall) -> String {
     }
 }
 
-/// Returns a name as text. A long one keeps both its ends.
+/// Formats a name for a table cell. A long name is shortened in the middle.
 fn cell(name: &impl AsRef<[u8]>) -> String {
     let chars = Vec::from_iter(escape(name.as_ref()).chars());
     if chars.len() <= CELL_CHARS {
@@ -242,10 +250,12 @@ fn as_json(top: &Top) -> Value {
         }
         object
     };
+
     let rates = |rates| {
         let [calls, bytes, seconds, errors] = amounts(rates).map(|it| (it * 1e4).round() / 1e4);
         json!({"calls": calls, "bytes": bytes, "seconds": seconds, "errors": errors})
     };
+
     let call = |call: TopCall| {
         let TopCall { member, address, user, agent, method, key, range_end, .. } = call;
         let object = json!({"member": member, "address": address, "user": user, "agent": agent, "method": method});
@@ -255,6 +265,7 @@ fn as_json(top: &Top) -> Value {
             with(with(object, "key", &key), "range_end", &range_end)
         }
     };
+
     let rows = |rows: &[TopRow]| {
         let row = |row: &TopRow| {
             let mut object = with(rates(row.rates), "name", &row.name);
@@ -263,11 +274,13 @@ fn as_json(top: &Top) -> Value {
         };
         Value::from_iter(rows.iter().map(row))
     };
+
     let watches = top.watches.iter().map(|watch| {
         let mut object = call(watch.call.clone().unwrap_or_default());
         object["behind_revisions"] = watch.behind_revisions.into();
         object
     });
+
     json!({
         "counted_ms": top.counted_ms,
         "total": rates(top.total),

@@ -17,9 +17,9 @@ use crate::cli::input::words::{split, unquote};
 use crate::cli::output::{Format, Printer, escape};
 use crate::cli::quoting::quote;
 
-/// More than the text of any transaction that a server accepts.
+/// The limit of the input. It exceeds the text of any transaction that a server accepts.
 const MAX_TEXT_BYTES: usize = 8 << 20;
-/// The flag of a put, which its lease follows.
+/// The flag of a put that precedes a lease id.
 const LEASE: &str = "--lease=";
 const RANGE_FORMS: &str = "after get or del, write KEY, KEY --prefix, KEY --from-key or KEY END";
 
@@ -71,7 +71,7 @@ pub(crate) fn txn(args: &TxnArgs) -> Result<(), CliError> {
         let response = client.txn(request).await?;
         let is_done = response.succeeded || has_other_branch;
 
-        // A closed pipe must not hide the failure.
+        // Report a false comparison before the result of printing, because a closed pipe exits with success.
         let printed = print(response, format);
         if !is_done {
             return Err(failed!("a comparison is false; nothing was written"));
@@ -80,7 +80,7 @@ pub(crate) fn txn(args: &TxnArgs) -> Result<(), CliError> {
     })
 }
 
-/// Refuses what an unset variable or a failed filter leaves of a transaction. It would report success.
+/// Rejects a transaction that is empty, or has a failure branch without a comparison. Such input usually comes from an unset variable or a failed pipeline, and running it would report success.
 fn check_parts(request: &TxnRequest) -> Result<(), &'static str> {
     if !request.compare.is_empty() {
         Ok(())
@@ -119,10 +119,11 @@ fn print(response: TxnResponse, format: Format) -> Result<(), CliError> {
 pub fn parse(text: &str) -> Result<TxnRequest, String> {
     let mut request = TxnRequest::default();
     let mut part = 0;
-    // The first line of this part if it has only comments so far, and of an earlier such part.
+    // A part that has only comments is probably an accident, and shifts the later operations to the wrong part. `comment` is the line number of the first comment while the current part has nothing else. `lone_comment` is that of an earlier part that ended so.
     let mut comment = None;
     let mut lone_comment = None;
     let mut is_empty = true;
+
     // Some editors end lines with CR alone.
     let lines = text.split(if text.contains('\n') { '\n' } else { '\r' });
     for (number, line) in (1..).zip(lines.map(str::trim)) {
@@ -131,12 +132,14 @@ pub fn parse(text: &str) -> Result<TxnRequest, String> {
             comment = comment.or((is_empty && part > 0).then_some(number));
             continue;
         }
+
         if line.is_empty() {
             part = part + 1;
             lone_comment = lone_comment.or(comment.take());
             is_empty = true;
             continue;
         }
+
         if let Some(number) = lone_comment {
             return Err(format!(
                 "line {number}: a comment between empty lines moves {} to the next part; \
@@ -144,6 +147,7 @@ pub fn parse(text: &str) -> Result<TxnRequest, String> {
                 quote(line)
             ));
         }
+
         comment = None;
         is_empty = false;
         match part {
@@ -156,7 +160,7 @@ pub fn parse(text: &str) -> Result<TxnRequest, String> {
     Ok(request)
 }
 
-/// Returns the bytes that a word stands for. Refuses typographic marks outside of quotes.
+/// Unquotes a word. Rejects typographic characters, such as curly quotes, in an unquoted word.
 fn bytes_of(word: &str) -> Result<Vec<u8>, String> {
     if !word.starts_with(['"', '\'']) {
         marks::check_word(word)?;
@@ -175,7 +179,8 @@ fn comparison(line: &str) -> Result<Compare, String> {
     if comment.is_some_and(|word| !word.starts_with('#')) {
         return Err(form());
     }
-    // etcdctl reads the raw strings of Go only here.
+
+    // Like etcdctl, accept Go's backquoted raw strings only in comparisons.
     let operand = |word: &str| match word.strip_circumfix('`', '`') {
         Some(raw) => Ok(raw.into()),
         None => bytes_of(word),
@@ -187,6 +192,7 @@ fn comparison(line: &str) -> Result<Compare, String> {
             .parse()
             .map_err(|_| format!("{} is not a number", quote(expected)))
     };
+
     let (target, expected) = match target {
         "value" | "val" => (CompareTarget::Value, TargetUnion::Value(value.into())),
         "version" | "ver" => (CompareTarget::Version, TargetUnion::Version(number()?)),
@@ -195,6 +201,7 @@ fn comparison(line: &str) -> Result<Compare, String> {
         "lease" => (CompareTarget::Lease, TargetUnion::Lease(number()?)),
         _ => return Err(format!("{} is not value, version, create, mod or lease", quote(target))),
     };
+
     let result = match sign.trim_matches(['"', '\'']) {
         "=" => CompareResult::Equal,
         "!=" => CompareResult::NotEqual,
@@ -217,16 +224,18 @@ fn operation(line: &str) -> Result<RequestOp, String> {
     let lease = flags.extract_if(.., |flag| flag.starts_with(LEASE)).last();
     let lease = lease.map_or(Ok(0), |flag| u64::from_str_radix(&flag[LEASE.len()..], 16));
     let lease = lease.map_err(|_| "the id of a lease is hexadecimal")?.cast_signed();
+
     let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
     let keys = || match (&words[1..], &flags[..]) {
         ([key], []) => Ok(Keys::from(key)),
         ([key], ["--prefix"]) => Ok(Keys::prefix(key)),
-        // As in etcdctl, the end "" means one key, and a zero byte means no end. Servers refuse the key "".
+        // As in etcdctl, an empty end means one key, and a zero byte means no end. An empty key is passed on as a single key, which the server rejects.
         ([key, []] | [key @ [], _], []) => Ok(Keys::from(key)),
         ([key], ["--from-key"]) | ([key, [0]], []) => Ok(Keys::starting_at(key)),
         ([key, end], []) => Ok(Keys::between(key, end)),
         _ => Err(RANGE_FORMS),
     };
+
     Ok(match (&words[..], &flags[..]) {
         ([b"put", key, value], []) => PutRequest::new(key, value.to_vec()).lease(lease).into(),
         ([b"put", key], ["--ignore-value"]) => {
@@ -238,7 +247,7 @@ fn operation(line: &str) -> Result<RequestOp, String> {
             );
         }
         ([b"get", ..], _) => RangeRequest { keys_only, ..RangeRequest::new(keys()?) }.into(),
-        // An unset variable leaves this, and with a flag it would select all keys.
+        // An empty key usually comes from an unset variable. With `--prefix` or `--from-key`, it would delete all keys.
         ([b"del", [], ..], _) => {
             return Err(
                 r#"the key is empty; to remove all keys, write del "\x00" --from-key"#.into()
@@ -249,7 +258,7 @@ fn operation(line: &str) -> Result<RequestOp, String> {
     })
 }
 
-/// Returns the verb and operands of an operation, and its flags. No flag follows `--`.
+/// Splits an operation into its verb and operands, and its flags. Words after `--` are never flags.
 fn arguments(line: &str) -> Result<(Vec<Vec<u8>>, Vec<&str>), String> {
     let required = if line.starts_with("put") { 3 } else { 2 };
     let is_flag = |word: &str| match word {
@@ -257,6 +266,7 @@ fn arguments(line: &str) -> Result<(Vec<Vec<u8>>, Vec<&str>), String> {
         "--keys-only" => line.starts_with("get"),
         _ => word == "--prefix" || word == "--from-key",
     };
+
     let mut words = Vec::new();
     let mut flags = Vec::new();
     let mut takes_flags = true;
@@ -265,7 +275,7 @@ fn arguments(line: &str) -> Result<(Vec<Vec<u8>>, Vec<&str>), String> {
             "--" if takes_flags => takes_flags = false,
             _ if takes_flags && is_flag(word) => flags.push(word),
             _ if word.starts_with('#') && words.len() >= required => break,
-            // An unknown flag, in any language, must not become the end of a range.
+            // This word would be the end of a range. Reject it if it looks like an unknown flag, even one with a typographic dash.
             _ if takes_flags && words.len() == 2 && required == 2 => {
                 if let Some(mark) = marks::leading_dash(word) {
                     return Err(marks::refusal(word, mark));
@@ -353,7 +363,7 @@ mod tests {
             ("v # it's a comment", b"v"),
             ("\"\"", b""),
             ("-- -5", b"-5"),
-            // etcdctl refuses or truncates these.
+            // etcdctl rejects or truncates these.
             ("-5", b"-5"),
             (r"'it'\''s so'", b"it's so"),
             (r#""C:\dir""#, br"C:\dir"),

@@ -1,4 +1,4 @@
-//! Finishes an upgrade of the cluster: `mokv upgrade finish`.
+//! Finalizes an upgrade of the cluster: `mokv upgrade finish`.
 
 use clap::Subcommand;
 

@@ -1,16 +1,16 @@
-//! The values that one source has for the settings, and the errors in them.
+//! The unparsed setting values from one source (flags, environment or config file), and the errors that settings can have.
 
 use std::collections::BTreeMap;
 use std::io;
 
 use crate::cli::exit::CliError;
 
-/// The value that a source has for a key.
+/// The unparsed value of one setting, and where it was set.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Given {
     /// The value. Commas separate the items of a list.
     pub(super) text: String,
-    /// The place to correct: `--rpc-port`, `MOKV_RPC_PORT`, `mokv.yaml: rpc-port`.
+    /// Where the value was set, for messages: `--rpc-port`, `MOKV_RPC_PORT` or `mokv.yaml: rpc-port`.
     pub(super) origin: String,
 }
 
@@ -20,6 +20,7 @@ impl Given {
     }
 }
 
+/// The values that one source provides, by setting name.
 pub(super) type Layer = BTreeMap<&'static str, Given>;
 
 /// The reason why the settings are invalid.
@@ -48,13 +49,13 @@ pub(crate) enum ConfigError {
         /// The closest known key, or where to find all.
         hint: String,
     },
-    /// No source gives the data directory. The text has the remedy.
+    /// No source sets the data directory. The text says how to set it.
     #[error("{0}")]
     NoDataDir(String),
     /// A value is invalid.
     #[error("{origin}: {problem}")]
     BadValue {
-        /// The place to correct.
+        /// Where the value was set: the flag, the variable or the file's key.
         origin: String,
         /// The error and the valid values.
         problem: String,

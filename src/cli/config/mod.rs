@@ -4,9 +4,7 @@
 //!   flag  >  MOKV_* environment  >  YAML file  >  default
 //! ```
 //!
-//! Each source has a text for a row of `table.rs`. So a value means the same and fails the same
-//! way in all, and an error names the source. The keys of the file are the names of the flags.
-//! `etcd/` translates the flags of etcd into the same rows.
+//! Every source yields plain text for a setting in `table.rs`, and the text is parsed only after the sources are merged. So a value means the same and fails in the same way in each source, and an error names the source. The keys of the file are the names of the flags. `etcd/` translates etcd's flags into the same settings.
 
 pub(super) mod etcd;
 mod layer;
@@ -171,7 +169,7 @@ mod tests {
         }
     }
 
-    /// Returns what [`EXAMPLES`] mean.
+    /// Returns the options that [`EXAMPLES`] should parse to.
     fn examples() -> Options {
         let server = Settings {
             data_dir: "/d".into(),

@@ -1,10 +1,10 @@
 //! Derives a server's listeners and their TLS from the flags of `mokv serve`.
 //!
 //! ```text
-//!   connection      this server shows   the other end must show
-//!   of a client     tls-cert-file       with tls-client-cert-auth: a certificate of tls-trusted-ca-file
-//!   of a peer       tls-cert-file       such a certificate, with the DNS name tls-peer-name
-//!   gossip packet   -                   encrypted with a key of tls-gossip-key-file
+//!   connection      this server presents   the other end must present
+//!   of a client     tls-cert-file          with tls-client-cert-auth: a certificate of tls-trusted-ca-file
+//!   of a peer       tls-cert-file          such a certificate, with the DNS name tls-peer-name
+//!   gossip packet   -                      encrypted with a key of tls-gossip-key-file
 //! ```
 
 use std::net::{IpAddr, SocketAddr};
@@ -19,21 +19,21 @@ use crate::server::{
     host_and_port,
 };
 
-/// The values of all rows of [`SETTINGS`](super::table::SETTINGS).
+/// The parsed values of all settings in [`SETTINGS`](super::table::SETTINGS).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Options {
     pub(crate) server: Settings,
     pub(crate) ports: Ports,
 }
 
-/// The flags from which [`Settings::network`] follows.
+/// The port and TLS flags of `mokv serve`, from which [`Settings::network`] is derived.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Ports {
     pub(crate) rpc: u16,
     pub(crate) metrics: u16,
-    /// The address of all listeners. The default is those of the host of `bind_addr`.
+    /// The IP address of all listeners. By default they listen on the addresses of the host in `bind_addr`.
     pub(crate) listen_ip: Option<IpAddr>,
-    /// The files of TLS. All or none must be given.
+    /// This and the next three files enable TLS. Either all or none must be set.
     pub(crate) cert_file: PathBuf,
     pub(crate) key_file: PathBuf,
     pub(crate) trusted_ca_file: PathBuf,
@@ -45,16 +45,16 @@ pub(crate) struct Ports {
     pub(crate) allow_plaintext: bool,
 }
 
-/// The use of clients' certificates. One that is shown must be valid in any case.
+/// How the server uses client certificates. In every mode, a certificate that a client presents must be valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display)]
 pub(crate) enum ClientCertAuth {
-    /// A client needs none, and its common name is no user.
+    /// A certificate is not required, and its common name is not used as the user.
     #[strum(to_string = "false")]
     Off,
-    /// A client needs none, and the common name of one that it shows is its user.
+    /// A certificate is not required. If a client presents one, its common name is the client's user.
     #[strum(to_string = "optional")]
     Optional,
-    /// Each client needs one, whose common name is its user.
+    /// Every client must present a certificate, whose common name is the client's user.
     #[strum(to_string = "true")]
     Required,
 }
@@ -78,7 +78,7 @@ impl Default for Ports {
 }
 
 impl Options {
-    /// Checks the ports, and completes the settings with what follows from them.
+    /// Validates the port and TLS flags, and derives `server.network` and the advertised client address from them.
     pub(crate) fn derive_network(&mut self) -> Result<(), SettingsError> {
         let Options { server, ports } = self;
         let Some((_, peer_port)) = host_and_port(&server.bind_addr) else {
@@ -88,10 +88,12 @@ impl Options {
         if let Some((key, problem)) = ports.fault(peer_port).or_else(|| ports.tls_fault()) {
             return Err(SettingsError { key, problem });
         }
+
         if server.member.advertise_rpc_addr.is_empty() {
             let (host, _) = server.bind_addr.rsplit_once(':').expect("it has a port");
             server.member.advertise_rpc_addr = format!("{host}:{}", ports.rpc);
         }
+
         let at = |port| match ports.listen_ip {
             Some(ip) => ListenAddr::At(SocketAddr::new(ip, port).into()),
             None => ListenAddr::OwnHost(port),
@@ -123,7 +125,7 @@ impl Options {
 }
 
 impl Ports {
-    /// Returns the settings that name files, with the files.
+    /// Returns the name and the path of each TLS file setting.
     pub(crate) fn files(&self) -> [(&'static str, &Path); 4] {
         [
             ("tls-cert-file", &self.cert_file),
@@ -137,7 +139,7 @@ impl Ports {
         self.files().iter().any(|(_, path)| !path.is_empty())
     }
 
-    /// Takes the files of `tls`.
+    /// Sets the TLS files to those of `tls`.
     pub(crate) fn set_files(&mut self, tls: TlsConfig) {
         self.cert_file = tls.cert.path;
         self.key_file = tls.key.path;
@@ -180,6 +182,7 @@ impl Ports {
                          tls-gossip-key-file";
             return Some((key, needs.to_owned()));
         }
+
         let is_dns_name =
             matches!(ServerName::try_from(&*self.peer_name), Ok(ServerName::DnsName(_)));
         (!is_dns_name)

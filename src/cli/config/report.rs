@@ -44,9 +44,11 @@ pub(crate) fn print(args: &ConfigArgs) -> Result<(), CliError> {
         apply(Settings::default(), given.clone(), Options::derive_network)?;
     warnings.extend(check_data_dir_is_set(&server));
     let options = Options { server, ports };
+
     for warning in warnings.iter().map(ToString::to_string).chain(etcd::unread_variables()) {
         tell(&format!("mokv: {warning}"));
     }
+
     let lines: Vec<Line<'_>> = SETTINGS
         .iter()
         .map(|setting| Line {
@@ -55,6 +57,7 @@ pub(crate) fn print(args: &ConfigArgs) -> Result<(), CliError> {
             source: given.get(setting.name).map_or("default", |given| &given.origin),
         })
         .collect();
+
     let rows = lines.iter().map(|line| {
         [line.name, &line.value, line.source].map(|cell| escape(cell.as_bytes()).into_owned())
     });

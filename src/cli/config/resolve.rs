@@ -1,4 +1,4 @@
-//! Turns the texts of the settings into valid settings, and warns of those that are probably not meant.
+//! Parses and validates the merged setting values, and warns about values that are probably mistakes.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -11,11 +11,11 @@ use crate::cli::input::environment::{self, Unknown};
 use crate::server::preflight::{Check, Outcome, check_data_dir_is_set};
 use crate::server::{Settings, SettingsError};
 
-/// Valid settings, and what is probably not meant in them.
+/// Validated settings, with warnings about probable mistakes.
 #[derive(Debug)]
 pub(crate) struct Resolved {
     pub(crate) settings: Settings,
-    /// The flags of `mokv serve` from which the network of `settings` follows.
+    /// The flags of `mokv serve` from which `settings.network` was derived.
     pub(crate) ports: Ports,
     pub(crate) warnings: Vec<Check>,
 }
@@ -38,8 +38,7 @@ pub(crate) fn resolve_with(
     apply(Settings::default(), merge(args, env)?, Options::derive_network)
 }
 
-/// Returns the data directory, if a source gives one. The other settings need not make a whole server: in its container,
-/// a command gets the server's variables, but not its flags.
+/// Returns the data directory, if any source sets it. The other settings are not validated, because they may be incomplete: a command run in the server's container inherits the server's variables, but not its flags.
 pub(crate) fn given_data_dir(args: &ServeArgs) -> Result<Option<PathBuf>, ConfigError> {
     let mut merged = merge(args, &|name| std::env::var_os(name))?;
     merged.retain(|name, _| *name == "data-dir");
@@ -49,7 +48,7 @@ pub(crate) fn given_data_dir(args: &ServeArgs) -> Result<Option<PathBuf>, Config
     Ok(Some(apply(Settings::default(), merged, Options::derive_network)?.settings.data_dir))
 }
 
-/// Returns the settings from those that etcd's flags decide, the other sources, and `defaults`.
+/// Returns the settings for `mokv etcd`. `flags`, translated from etcd's flags, override the `MOKV_*` sources, which override `defaults`.
 pub(super) fn resolve_for_etcd(
     defaults: Settings,
     flags: Layer,
@@ -63,7 +62,7 @@ pub(super) fn resolve_for_etcd(
     apply(defaults, merged, |_| Ok(()))
 }
 
-/// Applies the given values to `defaults`. `complete` sets what follows from them.
+/// Parses the values in `merged`, applies them to `defaults`, and validates the result. `complete` then fills in derived settings.
 pub(super) fn apply(
     defaults: Settings,
     merged: Layer,
@@ -76,6 +75,7 @@ pub(super) fn apply(
                 .map_err(|problem| ConfigError::BadValue { origin: origin.clone(), problem })?;
         }
     }
+
     options.server.validate().and_then(|()| complete(&mut options)).map_err(|error| {
         let by_default = || format!("--{} (not given, this is its default)", error.key);
         let origin = merged.get(error.key).map_or_else(by_default, |given| given.origin.clone());
@@ -103,6 +103,7 @@ fn warnings(settings: &Settings) -> Vec<Check> {
             fix.as_deref().unwrap_or("`mokv --help` lists the variables"),
         );
     }
+
     let dir = settings.data_dir.to_string_lossy();
     if dir.starts_with(['~', '$']) {
         warn(

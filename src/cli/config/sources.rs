@@ -1,4 +1,4 @@
-//! Reads the texts of the settings from flags, `MOKV_*` variables and a YAML file.
+//! Collects the unparsed values of a server's settings from flags, `MOKV_*` variables and a YAML file.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -13,11 +13,11 @@ use crate::cli::input::environment::{is_service_link, similar};
 use crate::cli::input::values;
 use crate::cli::quoting::{quote, shown};
 
-/// The most edits between an unknown key and the key that is suggested for it.
+/// The maximum edit distance between an unknown key and the key that is suggested for it.
 const MAX_TYPO_EDITS: usize = 3;
 const CONFIG_FILE: &str = "config-file";
 pub(super) const CONFIG_FILE_ENV: &str = "MOKV_CONFIG_FILE";
-/// The heading of these flags in the help.
+/// The heading under which `--help` lists the server's flags.
 pub(crate) const HEADING: &str = "Server options";
 
 /// The flags of a server. All are optional, because another source may have the value.
@@ -80,8 +80,7 @@ pub(crate) fn env_names() -> impl Iterator<Item = String> {
 }
 
 impl ServeArgs {
-    /// Returns the source of a setting that describes a server of `mokv serve`, if one is given. The
-    /// other settings only tune a server, also under etcd's flags.
+    /// Returns where a setting that identifies a `mokv serve` server (its data directory, name, addresses or TLS) was set, if any was. The other settings only tune a server, and also apply with etcd's flags.
     pub(crate) fn own_server(
         &self,
         env: &dyn Fn(&str) -> Option<OsString>,
@@ -102,7 +101,7 @@ impl ServeArgs {
             .map_err(|problem| ConfigError::BadValue { origin: CONFIG_FILE.to_owned(), problem })
     }
 
-    /// Returns the variables that mean the same as these flags.
+    /// Returns the environment variables that are equivalent to these flags.
     pub(crate) fn to_variables(&self) -> Vec<(OsString, OsString)> {
         let file = self.config_file.iter().map(|path| (CONFIG_FILE_ENV.into(), path.into()));
         let variable =
@@ -152,6 +151,7 @@ fn file_layer(path: &Path) -> Result<Layer, ConfigError> {
     if documents.len() > 1 {
         return Err(malformed("it has more than one document; remove the line `---`".to_owned()));
     }
+
     let mut layer = Layer::new();
     let mut keys = BTreeSet::new();
     for (key, value) in documents.iter().flatten() {

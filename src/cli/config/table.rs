@@ -1,5 +1,4 @@
-//! Declares each setting once. Its flag, variable, YAML key, help, line in `mokv config` and row in
-//! docs/reference/configuration.md all come from [`SETTINGS`]. Its default is that of [`Options`].
+//! Declares every server setting, once. A setting's flag, environment variable, YAML key, help text, line in `mokv config` and row in docs/reference/configuration.md are all generated from [`SETTINGS`]. Its default comes from [`Options`].
 
 use std::fmt::Display;
 use std::net::IpAddr;
@@ -32,14 +31,14 @@ pub(in crate::cli) struct Setting {
     pub(super) get: fn(&Options) -> String,
 }
 
-/// A property of a setting that other commands than `mokv serve` must know.
+/// A property of a setting that commands other than `mokv serve` need.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Tag {
-    /// It says which server is meant. The other settings only tune a server.
+    /// The setting identifies a particular server, such as its directory or address. Other settings only tune a server.
     Server,
-    /// It decides how a server founds or joins a cluster, so `mokv dev` does not take it.
+    /// The setting affects how a server bootstraps or joins a cluster, so `mokv dev` does not accept it.
     Founding,
-    /// It names a file of a server. `mokv dev` inherits none, or it would add to that audit log, or sign with that key.
+    /// The setting names a file of one server. `mokv dev` does not inherit it from the environment or a config file, or it would append to that server's audit log, or sign tokens with its key.
     File,
     /// `mokv etcd` has a flag with the same name and meaning.
     Etcd,
@@ -49,11 +48,11 @@ pub(super) enum Tag {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Shape {
     One,
-    /// One value that keeps its spelling, even if YAML sees a number.
+    /// One value that is kept as written, even if YAML would read it as a number.
     Text,
     /// The flag alone means true.
     Switch,
-    /// The flag may be repeated, and the file may have a sequence.
+    /// The flag may be repeated, and a config file may have a YAML sequence.
     List,
 }
 
@@ -214,7 +213,7 @@ impl Setting {
     }
 }
 
-/// The written form of a type of values.
+/// How the values of one type of setting are parsed and displayed.
 struct Kind<T> {
     value_name: &'static str,
     shape: Shape,
@@ -262,7 +261,7 @@ const MILLISECONDS: Kind<u64> = Kind {
     show: |ms| duration::format(Duration::from_millis(*ms)),
     ..scalar("TIME", values::milliseconds)
 };
-/// For times at which a plain number could be taken for seconds or minutes.
+/// A duration that needs a unit, for settings where a plain number could be mistaken for seconds or minutes.
 const TIME_WITH_UNIT: Kind<u64> = Kind {
     show: MILLISECONDS.show,
     ..scalar("TIME", |text| match text.parse::<u64>() {
@@ -280,7 +279,7 @@ const TIME_OR_NEVER: Kind<Option<u64>> = Kind {
     },
     show: |ms| ms.as_ref().map_or("never".to_owned(), MILLISECONDS.show),
 };
-/// etcd has the same upper limit.
+/// A heartbeat interval or election timeout. The upper limit of 50 s is etcd's.
 const RAFT_TIME: Kind<u64> = Kind {
     show: MILLISECONDS.show,
     ..scalar("TIME", |text| match values::milliseconds(text)? {
@@ -318,7 +317,7 @@ const fn text(value_name: &'static str) -> Kind<String> {
     Kind { shape: Shape::Text, ..scalar(value_name, |text| Ok(text.to_owned())) }
 }
 
-/// Returns the kind of an enum. Its variants are written as they are displayed, in any case.
+/// Returns the kind for an enum setting, whose variants are parsed case-insensitively from their `Display` form.
 const fn choice<T: strum::VariantArray + Display + Copy>(value_name: &'static str) -> Kind<T> {
     scalar(value_name, |text| {
         let names: Vec<String> = T::VARIANTS.iter().map(T::to_string).collect();

@@ -13,6 +13,7 @@ pub(super) fn parse(text: &str) -> Result<Option<JwtConfig>, String> {
         Some("jwt") => {}
         Some(kind) => return Err(format!("{} is not simple or jwt", quote(kind))),
     }
+
     let mut config = JwtConfig { ttl_s: DEFAULT_TTL_S, ..JwtConfig::default() };
     for option in options {
         let (name, value) =

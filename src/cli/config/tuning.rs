@@ -1,8 +1,6 @@
-//! Selects the settings that `mokv dev` gives to its servers.
+//! Selects the settings that `mokv dev` passes to its servers.
 //!
-//! All settings apply, except those that say which server is meant: `mokv dev` chooses these itself, and refuses
-//! their flags. A variable or a config file may be meant for another server, as in the image. Such a setting
-//! is therefore named and left out, and the cluster starts with the rest, such as the limits of production.
+//! All settings apply, except those that identify a particular server: `mokv dev` chooses these itself, and rejects their flags. In an environment variable or a config file, such a setting is probably meant for another server, as in the container image. It is then skipped with a warning, and the cluster starts with the remaining settings, such as production's limits.
 
 use std::ffi::OsString;
 
@@ -14,7 +12,7 @@ use super::sources::{CONFIG_FILE_ENV, HEADING, ServeArgs, merge};
 use super::table::{SETTINGS, Tag, has_tag};
 use crate::server::Settings;
 
-/// The flags of a server, without `--data-dir`. Those that are refused are hidden.
+/// The flags of a server, without `--data-dir`. Flags that `mokv dev` rejects are hidden from its help.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct TuningArgs(ServeArgs);
 
@@ -23,9 +21,9 @@ pub(crate) struct TuningArgs(ServeArgs);
 pub(crate) struct Tuning {
     /// The defaults, with these settings applied.
     pub(crate) settings: Settings,
-    /// The flags that mean the same.
+    /// The same settings as command-line flags.
     pub(crate) flags: Vec<String>,
-    /// The sources of the settings that are left out.
+    /// Where each skipped setting was set, for a warning.
     pub(crate) left_out: Vec<String>,
 }
 
@@ -79,7 +77,7 @@ impl TuningArgs {
             applies
         });
 
-        // The servers share this machine.
+        // Default to one executor per server, because all servers share this machine's cores.
         merged.entry("shards").or_insert_with(|| Given::new("1".to_owned(), "--shards".to_owned()));
 
         let flags = merged.iter().map(|(name, given)| format!("--{name}={}", given.text)).collect();
@@ -89,7 +87,7 @@ impl TuningArgs {
 }
 
 impl Tuning {
-    /// Returns the variables that may lead a command to the files or addresses of another server.
+    /// Returns the environment variables that could point a command at the files or addresses of another server.
     pub(crate) fn variables_of_other_servers() -> impl Iterator<Item = String> {
         let settings = SETTINGS.iter().filter(|setting| is_of_another_server(setting.name));
         settings.map(|setting| setting.variable()).chain([CONFIG_FILE_ENV.to_owned()])
@@ -100,7 +98,7 @@ fn is_of_another_server(name: &str) -> bool {
     remedy(name).is_some() || has_tag(name, Tag::File)
 }
 
-/// Returns what to do instead, if `mokv dev` does not take a setting.
+/// Returns what to do instead if `mokv dev` does not accept the setting `name`, or `None` if it does.
 fn remedy(name: &str) -> Option<&'static str> {
     match name {
         "rpc-port" | "bind-addr" => Some("give --base-port"),

@@ -1,17 +1,12 @@
-//! Reads a YAML file, and keeps the spelling of its scalars.
+//! Parses a YAML file into a tree that keeps each scalar as it was written.
 //!
-//! YAML makes the number 2024.1 of `2024.10`. So the tree is built from the parser's events, which
-//! have each scalar as it is written.
+//! A normal YAML loader turns `2024.10` into the number 2024.1, which would corrupt names and paths. So the tree is built from the parser's events, which have the original text.
 //!
-//! The parser reads YAML 1.2, and etcd reads YAML 1.1. A file is refused where that would silently
-//! change its meaning.
+//! The parser implements YAML 1.2, whereas etcd reads YAML 1.1. A file is rejected if that difference would silently change its meaning.
 //!
-//! Like certificates, keys and the input of `txn` and `import`, a file may have a byte order mark (UTF-8 or UTF-16),
-//! Windows line ends and `#` comments. It may also have anchors, aliases and merge keys. A key without a value, or with
-//! `null` or `~`, counts as not set.
+//! Like certificates, keys and the input of `txn` and `import`, a file may have a byte order mark (UTF-8 or UTF-16), Windows line endings and `#` comments. It may also have anchors, aliases and merge keys. A key without a value, or with `null` or `~`, counts as not set.
 //!
-//! etcd takes `data-dir: 2024.10` for the directory `2024.1`, so a server refuses to start if that one holds data.
-//! Typographic marks outside straight quotes are refused, except in the name of an existing data directory.
+//! etcd reads `data-dir: 2024.10` as the directory `2024.1`, so a server does not start if that directory holds data. Typographic characters, such as curly quotes, are rejected outside straight quotes, except in the name of an existing data directory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::{fmt, mem};
@@ -22,11 +17,11 @@ use crate::cli::input::marks;
 use crate::cli::input::values::is_in_use;
 use crate::cli::quoting::quote;
 
-/// The most levels of lists and mappings. No valid file has over five.
+/// The maximum nesting depth of lists and mappings. No valid file has more than five levels.
 const MAX_DEPTH: usize = 32;
-/// The most memory for the tree of a file. Each alias is a copy, so a short file could fill any memory.
+/// The memory limit for a file's tree. Each alias is expanded into a copy, so without a limit a short file could exhaust the memory.
 const MAX_TREE_BYTES: usize = 128 << 20;
-/// The memory of a node, without its text.
+/// The estimated memory of a node, without its text.
 const NODE_BYTES: usize = 96;
 /// NEL, and the separators of lines and paragraphs. They end a line in YAML 1.1, but not in 1.2.
 const UNUSUAL_BREAKS: [char; 3] = ['\u{85}', '\u{2028}', '\u{2029}'];
@@ -66,7 +61,7 @@ impl Node {
         }
     }
 
-    /// Returns the text of a key.
+    /// Returns the node's text if it is a string scalar, as a valid key is.
     pub(in crate::cli) fn name(&self) -> Option<&str> {
         match self {
             Node::Scalar(Scalar { kind: Type::Text, written, .. }) => Some(written),
@@ -94,8 +89,9 @@ impl Node {
         }
     }
 
-    /// Refuses a scalar that names a server's directory, with `suffix`, if its value as a number names data.
-    /// etcd and release 0.2 read `2024.10` as `2024.1`. In an empty directory, a sole member founds a new cluster.
+    /// Rejects a data directory name that etcd would have read differently, if the directory of that other reading holds data. `suffix` is appended to both names.
+    ///
+    /// etcd and mökv 0.2 read `2024.10` as `2024.1`. Using the literal name would start in an empty directory, where a single member bootstraps a new cluster.
     pub(super) fn check_directory(&self, suffix: &str) -> Result<(), String> {
         let Node::Scalar(scalar @ Scalar { kind: Type::Number | Type::Bool, written, .. }) = self
         else {
@@ -112,7 +108,7 @@ impl Node {
 }
 
 impl Scalar {
-    /// Returns the usual form of the value that YAML sees: `16` for `0x10`, and empty for `null`.
+    /// Returns the canonical form of the value as YAML interprets it: `16` for `0x10`, and empty for `null`.
     pub(in crate::cli) fn typed(&self) -> String {
         match self.kind {
             Type::Null => String::new(),
@@ -122,8 +118,7 @@ impl Scalar {
         }
     }
 
-    /// Returns the usual form, with a whole number as an integer. Templates print large numbers as
-    /// `8.589934592e+09`, and YAML 1.1, which etcd reads, allows `8_589_934_592`.
+    /// Like [`Self::typed`], but writes any whole number as a plain integer. Templates print large numbers as `8.589934592e+09`, and YAML 1.1, which etcd reads, allows `8_589_934_592`.
     pub(in crate::cli) fn normalized(&self) -> String {
         let typed = self.typed();
         match (typed.replace('_', ""), typed.parse::<f64>()) {
@@ -133,7 +128,7 @@ impl Scalar {
         }
     }
 
-    /// Returns whether this is `null`, `Null` or `NULL`, which could be a name.
+    /// Returns whether this is the word `null`, `Null` or `NULL`, which in a list could be meant as a name.
     fn is_null_word(&self) -> bool {
         self.kind == Type::Null && self.written.eq_ignore_ascii_case("null")
     }
@@ -163,7 +158,7 @@ impl Type {
     }
 }
 
-/// Returns the usual form of a finite number. Digits with a leading zero are a text.
+/// Returns the canonical form of `text` if it is a finite number. Digits with a leading zero count as text.
 fn number(text: &str) -> Option<String> {
     let digits = text.trim_prefix('+');
     let integer = match digits.split_at_checked(2) {
@@ -181,7 +176,7 @@ fn number(text: &str) -> Option<String> {
     }
 }
 
-/// Returns the documents of a file that are not empty. A key may be repeated.
+/// Parses a file, and returns its non-empty documents. Repeated keys are kept.
 pub(in crate::cli) fn documents(yaml: &[u8]) -> Result<Vec<Mapping>, String> {
     let text = str::from_utf8(yaml).map_err(|error| {
         let line = yaml[..error.valid_up_to()].split(|byte| *byte == b'\n').count();
@@ -201,7 +196,7 @@ pub(in crate::cli) fn documents(yaml: &[u8]) -> Result<Vec<Mapping>, String> {
     Ok(documents)
 }
 
-/// Returns a line of a file, in which the value has quotes only if it needs them.
+/// Formats a `key: value` line, and quotes the value only if it needs quotes.
 pub(in crate::cli) fn entry(key: &str, value: &str) -> String {
     let is_plain = value.starts_with(|it: char| it.is_ascii_alphanumeric() || it == '/')
         && value.chars().all(|it| it.is_ascii_alphanumeric() || "/.-_:".contains(it))
@@ -218,25 +213,24 @@ pub(in crate::cli) fn entry(key: &str, value: &str) -> String {
     format!("{key}: {quoted}\n")
 }
 
-/// Returns the spelling of one of the [`UNUSUAL_BREAKS`] in double quotes.
+/// Returns the escape sequence for one of the [`UNUSUAL_BREAKS`] in a double-quoted string.
 fn escape(mark: char) -> String {
     format!("\\u{:04X}", u32::from(mark))
 }
 
 fn parser(text: &str) -> Parser<'_, StrInput<'_>> {
-    // As in etcd, a block at the end of a file gets no line break that the file lacks.
+    // As in etcd, a block scalar at the end of a file gets no trailing newline if the file has none.
     let options = granit_parser::options! { block_scalar_eof_without_line_feed: true };
     Parser::new_from_str_with_options(text, options)
 }
 
-/// Refuses a file whose meaning depends on whether the [`UNUSUAL_BREAKS`] end a line. A comment that
-/// ends in one would hide the next line, which etcd reads and an editor may show.
+/// Rejects a file whose meaning depends on whether the [`UNUSUAL_BREAKS`] end a line. For example, a comment that ends in one would swallow the next line here, although etcd reads that line and an editor may show it.
 fn check_line_breaks(text: &str) -> Result<(), String> {
     let Some((at, mark)) = text.char_indices().find(|(_, it)| UNUSUAL_BREAKS.contains(it)) else {
         return Ok(());
     };
 
-    // YAML 1.1 keeps a separator between two words of a scalar, where a usual line break becomes a space.
+    // Parse the text as it is and with ordinary line breaks, and compare the events. Within a scalar, an ordinary break folds into a space while YAML 1.1 keeps a separator, so ignore that difference.
     let events = |text| {
         parser(text).map(|next| {
             let (event, _) = next.ok()?;
@@ -258,7 +252,7 @@ fn check_line_breaks(text: &str) -> Result<(), String> {
     ))
 }
 
-/// Returns the parser's error, with a remedy if the cause is invisible.
+/// Returns the parser's error message, or a clearer one if the cause is a tab, which is hard to see.
 fn explain(error: &ScanError) -> String {
     match error.kind() {
         ErrorKind::TabInBlockIndentation
@@ -271,11 +265,11 @@ fn explain(error: &ScanError) -> String {
     }
 }
 
-/// Builds the nodes of a file.
+/// Builds the tree of a file from the parser's events.
 struct Reader<'a> {
     events: Parser<'a, StrInput<'a>>,
     anchors: BTreeMap<usize, Node>,
-    /// The memory of all nodes so far, with their copies.
+    /// The estimated memory of all nodes so far, including the copies for anchors and aliases.
     bytes: usize,
     /// The line of the last event, or of the parser's error.
     line: usize,
@@ -298,7 +292,7 @@ impl Reader<'_> {
             return copy(original, depth, &mut self.bytes).map(Some);
         }
 
-        // A tag can change a value, as `!!binary` does, or be part of a key that must not be ignored.
+        // Reject custom tags rather than ignore them. A tag can change a value, as `!!binary` does, or be a mistyped part of a key that matters.
         if let Some(tag) = event.tag().filter(|tag| tag.is_custom()) {
             return Err(format!("the tag {} is not supported; remove it", quote(tag.original())));
         }
@@ -336,7 +330,7 @@ impl Reader<'_> {
     }
 }
 
-/// Adds a node to the `bytes` of a tree, unless the tree becomes too large or too deep.
+/// Adds a node's memory to `bytes`, the size of the tree. Fails if the tree becomes too large or too deep.
 fn charge(text_bytes: usize, depth: usize, bytes: &mut usize) -> Result<(), String> {
     *bytes += NODE_BYTES + text_bytes;
     if depth > MAX_DEPTH {
@@ -349,7 +343,7 @@ fn charge(text_bytes: usize, depth: usize, bytes: &mut usize) -> Result<(), Stri
     }
 }
 
-/// Copies a node to `depth`, and adds it to the `bytes` of the tree.
+/// Copies a node for use at `depth`, and adds the copy's memory to `bytes`, the size of the tree.
 fn copy(node: &Node, depth: usize, bytes: &mut usize) -> Result<Node, String> {
     let mut pending = vec![(node, depth)];
     while let Some((part, depth)) = pending.pop() {
@@ -366,9 +360,9 @@ fn copy(node: &Node, depth: usize, bytes: &mut usize) -> Result<Node, String> {
     Ok(node.clone())
 }
 
-/// Refuses the typographic marks of an unquoted scalar, except in the name of a directory that holds data.
+/// Rejects typographic characters in an unquoted scalar, unless it names a directory that holds data.
 fn check_marks(text: &str) -> Result<(), String> {
-    // Values are trimmed, so a special space at the end changes nothing.
+    // Values are trimmed later, so a trailing Unicode space is harmless.
     match text.trim_end().split_ascii_whitespace().map(marks::check_word).find(Result::is_err) {
         Some(refusal) if !is_in_use(text) && !is_in_use(&format!("{text}.etcd")) => refusal,
         _ => Ok(()),
@@ -451,7 +445,7 @@ mod tests {
                 assert!(error.starts_with(&cause), "{yaml}: {error}");
             }
         }
-        // etcd reads this one as a space.
+        // etcd folds NEL within a quoted scalar into a space.
         assert!(read("a: 'x\u{85}y'").is_err_and(|error| error.contains(r"write \u0085")));
     }
 

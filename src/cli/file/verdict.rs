@@ -1,23 +1,23 @@
 //! Decides what happens to the file that a new backup or export replaces.
 //!
-//! A scheduled job cannot know whether its cluster has lost data, and must not stop. So it always writes the new
-//! file, and looks for two signs of a loss: the new file lacks over half of the keys, and it does not continue the
-//! old one. Harmless jobs show one sign often, so only both together may take more space with each run.
+//! A scheduled job may run against a cluster that has lost data, and would then overwrite the last good file. It must not stop on a suspicion either. So it always writes the new file, and looks for two signs of a loss: the new file lacks over half of the keys, and its history does not continue that of the old file.
 //!
-//! | the old file | signs | for an export | for a backup |
+//! Healthy clusters often show one sign, so one sign only replaces the single `FILE.previous`. Only both signs keep the old file for good, which takes more space with each run.
+//!
+//! | the old file | data loss | for an export | for a backup |
 //! |---|---|---|---|
-//! | is overwritten | no doubt | at least half of its keys are left | the new one continues it |
-//! | replaces `FILE.previous` | a doubt | most keys are gone, as from a queue | it has another history, as after a restore |
-//! | becomes `FILE.kept-N` | and a proof | the cluster has gone back, or the prefix excludes those keys | the new one has under half as many keys |
+//! | is overwritten | not suspected | at least half of its keys are left | the new one continues it |
+//! | replaces `FILE.previous` | suspected | most keys are gone, as from a queue | it has another history, as after a restore |
+//! | becomes `FILE.kept-N` | proven | also, the cluster was rolled back, or the prefix excludes those keys | also, the new one has under half as many keys |
 //!
-//! Keys with a lease end with their owners, so they can raise a doubt, but are no part of a proof.
+//! Keys with a lease disappear when their owners do, so they count towards a suspicion, but not towards a proof.
 
-/// The fate of the old file. Each text gives the user the reason.
+/// What happens to the old file that a new backup or export replaces. Each text is the reason to show to the user.
 #[derive(Debug, PartialEq, Eq)]
 pub(in crate::cli) enum Verdict {
-    /// It is renamed to `FILE.kept-N`, which no command removes. That also suits a file of another kind.
+    /// Rename the old file to `FILE.kept-N`, which no command removes. Also used if the old file is of another kind.
     Keep(String),
-    /// It replaces `FILE.previous`.
+    /// Rename the old file to `FILE.previous`, which replaces any earlier file of that name.
     Previous(String),
     Overwrite,
 }
@@ -30,7 +30,7 @@ pub(in crate::cli) struct Shortfall {
 }
 
 impl Verdict {
-    /// Applies the rule. `prove` may read whole files or call the cluster, so it runs only after a doubt.
+    /// Overwrites if no data loss is suspected, keeps the old file for good if `prove` confirms the loss, and otherwise keeps it as `FILE.previous`. `prove` may read whole files or call the cluster, so it runs only if `doubt` is set.
     pub(in crate::cli) fn of(
         doubt: Option<String>,
         prove: impl FnOnce() -> Option<String>,

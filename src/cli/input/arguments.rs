@@ -1,5 +1,6 @@
-//! Accepts what clap does not: client flags before the command, and empty variables. Refuses
-//! a flag that clap would take for a key or a value, and keeps passwords out of clap's errors.
+//! Processes the command line before and after clap.
+//!
+//! It allows client flags before the command, and empty environment variables. It rejects a mistyped flag that clap would take for a key or a value, and keeps passwords out of clap's error messages.
 
 use std::ffi::OsString;
 
@@ -10,19 +11,19 @@ use super::environment::VERBATIM_ENV;
 use super::marks;
 use crate::cli::quoting::shown;
 
-/// The flags with a password. It may have any character, and no message shows it.
+/// The flags whose value may contain a password. Such a value may have any character, and must never appear in a message.
 const SECRET_FLAGS: [&str; 4] = ["--password", "--new-user-password", "--user", "--from-user"];
-/// The text that replaces an argument in a message, if that may have a password.
+/// The placeholder for an argument in an error message, if the argument may contain a password.
 const HIDDEN: &str = "(hidden, as it may have a password)";
 
-/// The definition of the command line.
+/// The clap definitions of the command line.
 pub(crate) struct Syntax {
     pub(crate) program: Command,
-    /// The flags that all commands of a client have.
+    /// The flags that all client commands share.
     pub(crate) client: Command,
 }
 
-/// Refuses a typographic dash before the name of a flag. `set k —ignore-value` would store that word.
+/// Rejects a flag that was typed with a typographic dash. Otherwise `set k —ignore-value` would store the flag as the value.
 pub(crate) fn check_dashes(syntax: &Syntax, words: &[OsString]) -> Result<(), String> {
     let flags = words.split(|word| word == "--").next().unwrap_or_default();
     for pair in flags.array_windows() {
@@ -43,8 +44,7 @@ pub(crate) fn check_dashes(syntax: &Syntax, words: &[OsString]) -> Result<(), St
     Ok(())
 }
 
-/// Refuses `--password $UNSET --endpoints=...`. A password may begin with dashes, so clap would take the next
-/// flag for it, and the command would run without that flag.
+/// Rejects a password flag that another flag follows, as in `--password $UNSET --endpoints=...`. A password may begin with dashes, so clap would take the second flag as the password, and the command would run without that flag.
 pub(crate) fn check_passwords(syntax: &Syntax, words: &[OsString]) -> Result<(), String> {
     let flags = words.split(|word| word == "--").next().unwrap_or_default();
     for pair in flags.array_windows() {
@@ -61,13 +61,13 @@ pub(crate) fn check_passwords(syntax: &Syntax, words: &[OsString]) -> Result<(),
     Ok(())
 }
 
-/// Returns whether the last word follows the `--` that ends the flags. clap does not tell.
+/// Returns whether the last argument comes after the `--` that ends the flags. clap does not report this.
 pub(crate) fn ends_with_literal(words: &[OsString]) -> bool {
     let takes_any_value = |word: &OsString| SECRET_FLAGS.iter().any(|flag| word == flag);
     words.array_windows().any(|[previous, word, _]| word == "--" && !takes_any_value(previous))
 }
 
-/// Escapes and cuts the arguments that an error of clap quotes, and hides those that may have a password.
+/// Escapes and truncates the arguments that a clap error quotes, and hides those that may contain a password.
 pub(crate) fn with_safe_words(mut error: clap::Error, words: &[OsString]) -> clap::Error {
     let is_surplus =
         matches!(error.kind(), ErrorKind::UnknownArgument | ErrorKind::InvalidSubcommand);
@@ -78,7 +78,7 @@ pub(crate) fn with_safe_words(mut error: clap::Error, words: &[OsString]) -> cla
         let safe = if is_secret { HIDDEN.to_owned() } else { shown(word) };
         if safe != *word {
             error.insert(kind, ContextValue::String(safe));
-            // The tip repeats the word.
+            // clap's suggestion would repeat the original argument, so drop it.
             error.remove(ContextKind::Suggested);
         }
     }
@@ -90,8 +90,7 @@ fn resembles_login(word: &str) -> bool {
     word.contains('@') && word.contains(':')
 }
 
-/// Returns whether a surplus word stands where people put a password: `user add NAME PASSWORD`,
-/// `--user NAME PASSWORD`, or `--password TWO WORDS`.
+/// Returns whether an unexpected argument is in a position where people put a password: `user add NAME PASSWORD`, `--user NAME PASSWORD`, or `--password TWO WORDS`.
 fn may_be_password(surplus: &str, words: &[OsString]) -> bool {
     let words = Vec::from_iter(words.iter().map(|word| word.to_string_lossy()));
     let is_secret_flag =
@@ -111,15 +110,16 @@ fn is_flag_of_command(syntax: &Syntax, name: &str, words: &[OsString]) -> bool {
     let command = (words.iter().skip(1).take_while(|word| *word != "--"))
         .fold(&root, |command, word| command.find_subcommand(word).unwrap_or(command));
     command.get_arguments().any(|flag| {
-        // An editor may also begin the name with a capital.
+        // Ignore case, because an editor that replaced the dashes may also have capitalized the name.
         let mut longs = flag.get_all_aliases().into_iter().flatten().chain(flag.get_long());
         longs.any(|long| long.eq_ignore_ascii_case(name))
             || flag.get_short().is_some_and(|short| name.chars().eq([short]))
     })
 }
 
-/// Moves client flags behind the command: `mokv -o json get k` becomes `mokv get -o json k`.
-/// clap's global flags would also be accepted, and ignored, by commands that are no clients.
+/// Moves client flags after the command: `mokv -o json get k` becomes `mokv get -o json k`.
+///
+/// clap's global flags would allow this too, but then commands that are not clients would also accept, and ignore, those flags.
 pub(crate) fn command_first(syntax: &Syntax, mut words: Vec<OsString>) -> Vec<OsString> {
     let mut command = &syntax.program;
     let mut first_flag = 1;
@@ -139,7 +139,7 @@ pub(crate) fn command_first(syntax: &Syntax, mut words: Vec<OsString>) -> Vec<Os
     words
 }
 
-/// Returns the number of words of the flag that begins with `word`, if `command` has that flag.
+/// If `word` is a flag of `command`, returns how many arguments it takes up: two if its value is the next argument, otherwise one.
 fn flag_words(command: &Command, word: &str) -> Option<usize> {
     command.get_arguments().find_map(|flag| {
         let value = match word.strip_prefix("--") {

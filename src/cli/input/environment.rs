@@ -1,5 +1,4 @@
-//! Finds `MOKV_*` variables that mökv does not read, so that a typing error is not ignored. Turns
-//! options into variables for a child process.
+//! The `MOKV_*` environment variables of clients. Detects unknown variables, so that a typo is not silently ignored, and turns options into variables for a child process.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -15,13 +14,13 @@ pub(crate) const SERVER_NAME_ENV: &str = "MOKV_TLS_SERVER_NAME";
 pub(crate) const USER_ENV: &str = "MOKV_USER";
 pub(crate) const PASSWORD_ENV: &str = "MOKV_PASSWORD";
 pub(crate) const PASSWORD_FILE_ENV: &str = "MOKV_PASSWORD_FILE";
-/// The variable with the key of the lock.
+/// Passes the lock's key to the command of `mokv lock` or `mokv elect`.
 pub(crate) const LOCK_KEY_ENV: &str = "MOKV_LOCK_KEY";
-/// The variable with the fencing revision.
+/// Passes the lock's fencing revision to the command of `mokv lock` or `mokv elect`.
 pub(crate) const LOCK_REVISION_ENV: &str = "MOKV_LOCK_REVISION";
-/// The variable by which the guard of a lock knows the processes of its command.
+/// Marks the processes of a command that runs under a lock, so that the guard process can find and kill them.
 pub(crate) const LOCK_JOB_ENV: &str = "MOKV_LOCK_JOB";
-/// The variables that describe a change to the command of a watch.
+/// The variables that describe an event to the command that `mokv watch` runs.
 pub(crate) const WATCH_ENVS: [&str; 5] = [
     "MOKV_WATCH_EVENT_TYPE",
     "MOKV_WATCH_REVISION",
@@ -31,10 +30,10 @@ pub(crate) const WATCH_ENVS: [&str; 5] = [
 ];
 /// The variable in which `mokv dev` passes its process id to its servers.
 pub(crate) const PARENT_PID_ENV: &str = "MOKV_DEV_PARENT_PID";
-/// The variable that lets an argument begin with a typographic dash and the name of a flag.
+/// Turns off the check that rejects a flag name after a typographic dash, for when such an argument is intended.
 pub(crate) const VERBATIM_ENV: &str = "MOKV_VERBATIM";
 
-/// The variables that are no settings of a server.
+/// The known variables that are not settings of a server.
 const OTHER_NAMES: [&str; 13] = [
     ENDPOINTS_ENV,
     CACERT_ENV,
@@ -51,14 +50,15 @@ const OTHER_NAMES: [&str; 13] = [
     VERBATIM_ENV,
 ];
 
-/// The value of an option that a variable can also set.
+/// The value of an option that can be passed to a child process in a variable.
 pub(crate) enum Value<'a> {
     Text(&'a str),
     File(&'a Path),
 }
 
-/// Returns the variables that a child needs in addition to this environment to have `options`.
-/// Returns `None` if the environment has another value for one of them: it is meant for the child.
+/// Returns the variables to add to this process's environment so that a child gets `options`.
+///
+/// Returns `None` if the environment already sets one of them differently, because the user then meant that value for the child.
 pub(crate) fn additions(
     options: &[(&'static str, Option<Value<'_>>)],
 ) -> Option<Vec<(&'static str, OsString)>> {
@@ -68,9 +68,9 @@ pub(crate) fn additions(
             (None, None) => {}
             (None, Some(Value::Text(text))) => added.push((*name, text.into())),
             (None, Some(Value::File(path))) => {
-                // The child may change its directory.
+                // Pass an absolute path, because the child may change its working directory.
                 let path = values::expand_home(path.to_path_buf()).ok()?;
-                // This process has emptied a pipe, and the child would wait for another writer.
+                // Pass only regular files. This process has drained a pipe, so the child would block on it.
                 if path.is_file() {
                     added.push((*name, std::path::absolute(path).ok()?.into()));
                 }
@@ -80,14 +80,15 @@ pub(crate) fn additions(
             (Some(_), _) => return None,
         }
     }
+
     Some(added)
 }
 
-/// A variable that begins with `MOKV_` and has no meaning.
+/// An environment variable that begins with `MOKV_`, but that mökv does not read.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Unknown {
     pub(crate) name: String,
-    /// The known variable with almost this name.
+    /// The known variable with the closest name, if one is close enough to suggest.
     pub(crate) similar: Option<String>,
 }
 
@@ -97,7 +98,7 @@ pub(crate) fn unknown(settings: impl Iterator<Item = String>) -> Vec<Unknown> {
     unknown_among(settings, std::env::vars_os().map(|(name, value)| (text(name), text(value))))
 }
 
-/// Describes the unknown variables that resemble a known one. Others may belong to the user's scripts.
+/// Returns a warning for each unknown variable that resembles a known one. Other unknown variables may belong to the user's own scripts.
 pub(crate) fn misspelled(settings: impl Iterator<Item = String>) -> impl Iterator<Item = String> {
     unknown(settings).into_iter().filter_map(|Unknown { name, similar }| {
         Some(format!("unknown variable {name} is ignored; did you mean {}?", similar?))
@@ -121,9 +122,7 @@ fn unknown_among(
         .collect()
 }
 
-/// Returns whether Kubernetes set the variable. For a service `mokv-rpc`, it sets
-/// `MOKV_RPC_PORT=tcp://10.0.0.1:8400`, `MOKV_RPC_SERVICE_HOST`, `MOKV_RPC_PORT_8400_TCP_ADDR` and
-/// others in the pods of the namespace.
+/// Returns whether the variable is a Kubernetes service link. For a service `mokv-rpc`, Kubernetes sets `MOKV_RPC_PORT=tcp://10.0.0.1:8400`, `MOKV_RPC_SERVICE_HOST`, `MOKV_RPC_PORT_8400_TCP_ADDR` and others in all pods of the namespace.
 pub(crate) fn is_service_link(name: &str, value: &str) -> bool {
     ["tcp://", "udp://"].iter().any(|scheme| value.starts_with(scheme))
         || ["_SERVICE_HOST", "_SERVICE_PORT", "_PORT_"].iter().any(|part| name.contains(part))

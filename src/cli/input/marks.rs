@@ -1,7 +1,7 @@
-//! Refuses the typographic marks that editors and chats put in place of ASCII, where they would change a write.
+//! Rejects the typographic characters ("marks") that editors and chat programs substitute for ASCII quotes, dashes and spaces, where they would silently change what is written.
 //!
 //! ```text
-//!   refused    “k”   {“x”:1}   —prefix   −5   a<no-break space>b   k<zero-width space>
+//!   rejected   “k”   {“x”:1}   —prefix   −5   a<no-break space>b   k<zero-width space>
 //!   accepted   it’s   1990–1995   他说“好”   山田<ideographic space>太郎   emoji with joiners
 //! ```
 //!
@@ -10,12 +10,12 @@
 
 use crate::cli::quoting::quote;
 
-/// Refuses a word of a file or a transaction that is not in straight quotes, if it has such a mark.
+/// Rejects an unquoted word of a YAML file or a transaction if it has a curly quote, typographic dash or unusual space in place of ASCII syntax.
 pub(crate) fn check_word(word: &str) -> Result<(), String> {
     let opens_quote = |&(at, character): &(usize, char)| {
         is_quote(character) && (at == 0 || word[..at].ends_with(['(', '[', '{', '=', ':', ',']))
     };
-    // Before the letters of another script, a space belongs to that script.
+    // An unusual space before a non-ASCII character is probably part of that language's text, so accept it.
     let parts_words = |&(at, character): &(usize, char)| {
         is_blank(character) && (at == 0 || word[at..].chars().nth(1).is_none_or(|it| it.is_ascii()))
     };
@@ -25,17 +25,17 @@ pub(crate) fn check_word(word: &str) -> Result<(), String> {
     mark.or(dash).map_or(Ok(()), |mark| Err(refusal(word, mark)))
 }
 
-/// Returns the typographic dash among the dashes with which a word begins.
+/// Returns the typographic dash that begins `word`, possibly after ASCII dashes.
 pub(crate) fn leading_dash(word: &str) -> Option<char> {
     word.trim_start_matches('-').chars().next().filter(|first| is_dash(*first))
 }
 
-/// Returns the error for an unquoted word with a mark.
+/// Returns the error message for an unquoted word that contains the typographic character `mark`.
 pub(crate) fn refusal(word: &str, mark: char) -> String {
     format!("{}, or put it in straight quotes if it is meant", describe(word, mark))
 }
 
-/// Names the mark in a word, and its correction.
+/// Describes the typographic character `mark` in `word`, and what to type instead.
 pub(super) fn describe(word: &str, mark: char) -> String {
     let (name, fix) = match mark {
         _ if is_quote(mark) => ("a curly quote", "type \" or '"),
@@ -49,7 +49,7 @@ pub(super) fn describe(word: &str, mark: char) -> String {
     )
 }
 
-/// Returns whether a character may be meant as `-`. Japanese input methods type a long vowel mark for it.
+/// Returns whether a character may have been meant as `-`. This includes the long vowel mark, which Japanese input methods produce for that key.
 pub(super) fn is_dash(character: char) -> bool {
     matches!(character, '-' | '\u{2010}'..='\u{2015}' | '−' | '﹘' | '﹣' | '－' | 'ー' | 'ｰ')
 }

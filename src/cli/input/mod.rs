@@ -1,4 +1,4 @@
-//! Reads what people type: arguments, variables, and the values in them.
+//! Parses and checks user input: arguments, environment variables, and the values in them.
 
 pub(super) mod arguments;
 pub(super) mod environment;

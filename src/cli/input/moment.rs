@@ -1,4 +1,4 @@
-//! Parses a revision or a time as people write it, and prints times so that they parse again.
+//! Parses a restore point, which is a revision or a time such as `20m ago`, and formats times so that they can be parsed again.
 
 use std::sync::LazyLock;
 use std::{env, fs};
@@ -21,7 +21,7 @@ type LocalZone = Result<TimeZone, String>;
 static LOCAL_ZONE: LazyLock<LocalZone> = LazyLock::new(load_local_zone);
 
 fn load_local_zone() -> LocalZone {
-    // The machine's zone files come first, since they may be newer than the rules in this program.
+    // Prefer the system's time zone database, which may be newer than the one bundled in this program.
     if let Ok(zone) = tz::db().try_system().or_else(|_| TimeZoneDatabase::bundled().try_system()) {
         return Ok(zone);
     }
@@ -31,27 +31,27 @@ fn load_local_zone() -> LocalZone {
         None if fs::symlink_metadata(SYSTEM_ZONE_FILE).is_ok() => {
             Err(format!("the time zone in {SYSTEM_ZONE_FILE} cannot be loaded"))
         }
-        // A machine that names no zone uses UTC, as most containers do.
+        // Without a configured zone, as in most containers, the local time is UTC.
         None => Ok(TimeZone::UTC),
     }
 }
 
-/// Parses a moment. A time without a zone is local, and is an error if the local zone cannot be loaded.
+/// Parses a restore point: a revision or a time. A time without a zone is local time, and is an error if the local zone cannot be loaded.
 pub(crate) fn parse(text: &str) -> Result<Moment, String> {
     parse_at(text, Timestamp::now(), &LOCAL_ZONE)
 }
 
-/// Returns the milliseconds since 1970.
+/// Returns the current time in milliseconds since the Unix epoch.
 pub(crate) fn now_ms() -> u64 {
     Timestamp::now().as_millisecond().try_into().unwrap_or(0)
 }
 
-/// Returns a local time with its offset. If the local zone cannot be loaded, the time is in UTC.
+/// Formats a time in the local zone, with its offset. Uses UTC if the local zone cannot be loaded.
 pub(crate) fn show_time(unix_ms: u64) -> String {
     show_in(timestamp(unix_ms), &LOCAL_ZONE)
 }
 
-/// Returns a time in UTC, for programs.
+/// Formats a time as RFC 3339 in UTC, for machine-readable output.
 pub(crate) fn rfc_3339(unix_ms: u64) -> String {
     format!("{:.3}", timestamp(unix_ms))
 }
@@ -112,12 +112,12 @@ fn parse_at(typed: &str, now: Timestamp, local: &LocalZone) -> Result<Moment, St
     Ok(Moment::Time(unix_ms))
 }
 
-/// Returns the offset of a local time, unless the clocks have skipped or repeated that time.
+/// Returns the UTC offset of a local time, or `None` if a daylight saving change skipped or repeated that time.
 fn only_offset(zone: &TimeZone, time: DateTime) -> Option<Offset> {
     let offset_at = |time| zone.to_ambiguous_timestamp(time).offset();
     let previous = time.checked_sub(SignedDuration::from_secs(1)).ok()?;
     match (offset_at(previous), offset_at(time)) {
-        // The start of a gap is the instant of the change. In some zones it is midnight, which a plain date means.
+        // Accept the first instant of a skipped hour. Some zones change at midnight, and a date without a time means midnight.
         (_, AmbiguousOffset::Unambiguous { offset })
         | (AmbiguousOffset::Unambiguous { offset }, AmbiguousOffset::Gap { .. }) => Some(offset),
         _ => None,
@@ -130,7 +130,7 @@ fn split_zone(text: &str) -> (&str, Option<Offset>) {
         return (rest.trim_end(), Some(Offset::UTC));
     }
 
-    // The hyphens of a date come before the first colon.
+    // A sign starts an offset only after a colon. Earlier hyphens belong to the date.
     let sign = text.rfind(['+', '-']).filter(|at| text[..*at].contains(':'));
     let Some((rest, offset)) = sign.map(|at| text.split_at(at)) else { return (text, None) };
     match parse_offset(offset) {
@@ -186,7 +186,7 @@ impl CivilTime {
             None => (clock, with_seconds(clock).or_else(|_| Time::strptime("%H:%M", clock)), 0),
         };
 
-        // jiff reads second 60 as 59, but a leap second comes after that one.
+        // jiff parses the leap second `:60` as `:59`, so add the missing second.
         let leap_ms = if clock.ends_with("60") { 1000 } else { 0 };
         Some(CivilTime { day, time: time.ok()?, extra_ms: leap_ms + fraction_ms })
     }
@@ -201,7 +201,7 @@ impl CivilTime {
     }
 }
 
-/// Returns the milliseconds in the digits after a decimal point. RFC 3339 allows more digits than jiff reads.
+/// Converts the digits after a decimal point to milliseconds. This is done here because RFC 3339 allows more digits than jiff parses.
 fn fraction_ms(digits: &str) -> Option<i64> {
     if digits.is_empty() || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
         return None;

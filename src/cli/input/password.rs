@@ -9,12 +9,12 @@ use rustix::termios::{LocalModes, OptionalActions, SpecialCodeIndex, tcgetattr, 
 
 use crate::cli::quoting::shown;
 
-/// The longest password that bcrypt takes.
+/// The longest password that bcrypt accepts.
 const MAX_PASSWORD_BYTES: usize = 72;
-/// The longest line that a terminal of Linux delivers.
+/// The longest line that a Linux terminal delivers.
 const MAX_LINE_BYTES: usize = 4096;
 
-/// Text that `Debug` omits.
+/// A string that `Debug` does not print, for passwords.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Secret(pub(crate) String);
 
@@ -30,7 +30,7 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// Returns the password in `text`. Line ends after it are not part of it, but spaces are.
+/// Returns the password in `text`, which must be one line. Trailing line endings are removed, but spaces are kept.
 pub(crate) fn line_of(text: &[u8]) -> Result<String, &'static str> {
     let text = str::from_utf8(text).map_err(|_| "the password is not UTF-8")?;
     match text.trim_end_matches(['\r', '\n']) {
@@ -40,7 +40,7 @@ pub(crate) fn line_of(text: &[u8]) -> Result<String, &'static str> {
     }
 }
 
-/// Checks that a user can be given this password.
+/// Checks the length of a new password.
 pub(crate) fn check_new(password: String) -> Result<Secret, String> {
     match password.len() {
         1..=MAX_PASSWORD_BYTES => Ok(Secret(password)),
@@ -63,12 +63,12 @@ pub(crate) fn from_stdin() -> Result<Secret, String> {
     read.and_then(|_| check_new(line_of(&line)?)).map_err(|problem| format!("stdin: {problem}"))
 }
 
-/// Asks at the terminal of this process, if it has one. Standard input may carry data.
+/// Prompts for a password on the controlling terminal, because stdin may carry data. Returns `None` if there is no terminal.
 pub(crate) fn ask(prompt: &str) -> Result<Option<String>, String> {
     let Ok(terminal) = File::options().read(true).write(true).open("/dev/tty") else {
         return Ok(None);
     };
-    // In `mokv export | mokv import`, two commands ask. A lock on /dev/tty would span all terminals.
+    // In `mokv export | mokv import`, both commands prompt, so serialize them with a file lock. Lock stderr's terminal device: /dev/tty is one file for all terminals.
     let turn = io::stderr().is_terminal().then(|| File::open("/proc/self/fd/2").ok()).flatten();
     let _unordered = turn.as_ref().map(File::lock);
 
@@ -79,11 +79,11 @@ pub(crate) fn ask(prompt: &str) -> Result<Option<String>, String> {
     Ok(Some(line_of(&line)?))
 }
 
-/// Reads a line without echo. Ctrl-C and Ctrl-D end it without a line feed.
+/// Reads a line without echo. After Ctrl-C or Ctrl-D, the result has no final line feed.
 fn read_unseen(mut terminal: &File, prompt: &str) -> io::Result<Vec<u8>> {
     let before = tcgetattr(terminal)?;
     let mut unseen = before.clone();
-    // A signal would end the process, and leave the echo off.
+    // Make Ctrl-C end the line instead of sending SIGINT, which would kill the process and leave the echo off.
     unseen.local_modes.remove(LocalModes::ECHO | LocalModes::ECHONL | LocalModes::ISIG);
     unseen.local_modes.insert(LocalModes::ICANON);
     unseen.special_codes[SpecialCodeIndex::VEOL] = before.special_codes[SpecialCodeIndex::VINTR];

@@ -1,4 +1,4 @@
-//! Asks the user before a command writes.
+//! Asks the user for confirmation before a command writes.
 
 use std::io::{self, BufRead, IsTerminal, Read, Write};
 
@@ -6,7 +6,7 @@ use crate::cli::exit::{CliError, failed, tell};
 
 const MAX_ANSWER_BYTES: u64 = 64;
 
-/// Fails unless the answer is yes.
+/// Asks a yes/no question on stderr, and fails unless stdin has `y` or `yes`.
 pub(crate) async fn confirm(question: &str) -> Result<(), CliError> {
     let question = question.to_owned();
     tokio::task::spawn_blocking(move || confirm_blocking(&question))
@@ -14,13 +14,14 @@ pub(crate) async fn confirm(question: &str) -> Result<(), CliError> {
         .expect("the read does not panic")
 }
 
-/// Does the same for a command that has no runtime.
+/// Like [`confirm`], for a command that has no async runtime.
 pub(crate) fn confirm_blocking(question: &str) -> Result<(), CliError> {
     let _unread = write!(io::stderr(), "{question} [y/N] ");
     let mut answer = Vec::new();
     let read = io::stdin().lock().take(MAX_ANSWER_BYTES).read_until(b'\n', &mut answer);
     read.map_err(CliError::stdin)?;
 
+    // End the prompt's line, unless the terminal has already echoed a newline.
     if !io::stdin().is_terminal() || !answer.ends_with(b"\n") {
         tell("");
     }

@@ -1,18 +1,19 @@
-//! Splits a line of `mokv txn` into words, and reads their quotes as etcdctl does.
+//! Splits a line of `mokv txn` into words, and unquotes them as etcdctl does.
 //!
 //! ```text
-//!   {"x":"y"}  a\b  it's    no quote at the start: as written, up to the next space
-//!   "a b\n\xff"             a string of Go
-//!   'a b\n'                 as written
-//!   'it'\''s'  "C:\dir"     a quote at the start, but no word of etcdctl: a word of a shell
+//!   {"x":"y"}  a\b  it's    no quote at the start: literal, up to the next space
+//!   "a b\n\xff"             a Go string literal
+//!   'a b\n'                 literal between the quotes
+//!   'it'\''s'  "C:\dir"     a quote at the start, but invalid for etcdctl: read as a shell would
 //! ```
 
-/// Returns the words of a line as they are written. A word that begins with one of `quotes` may
-/// have spaces within its quotes.
+/// Splits a line into words, without unquoting them. A word that begins with one of `quotes` may have spaces within its quotes.
 pub(crate) fn split<'a>(mut line: &'a str, quotes: &[u8]) -> impl Iterator<Item = &'a str> {
     std::iter::from_fn(move || {
         line = line.trim_ascii_start();
         let is_quoted = quotes.contains(line.as_bytes().first()?);
+
+        // Find the first white space outside quotes. `open` is the quote character that is still open.
         let mut open = None;
         let mut is_escaped = false;
         let end = line.bytes().position(|byte| {
@@ -25,18 +26,19 @@ pub(crate) fn split<'a>(mut line: &'a str, quotes: &[u8]) -> impl Iterator<Item 
             }
             false
         });
+
         let (word, rest) = line.split_at(end.unwrap_or(line.len()));
         line = rest;
         Some(word)
     })
 }
 
-/// Returns the bytes that a word stands for.
+/// Removes the quotes of a word, and resolves its escape sequences.
 pub(crate) fn unquote(word: &str) -> Result<Vec<u8>, &'static str> {
     if !word.starts_with(['"', '\'']) {
         return Ok(word.into());
     }
-    // A shell would drop the inner quotes of `"{"x":"y"}"`, and etcdctl all but the brace.
+    // Reject unescaped inner quotes, as in `"{"x":"y"}"`. A shell would drop them, and etcdctl would keep only the `{`.
     let unescaped = word.replace("\\\\", "").replace("\\\"", "");
     if unescaped
         .strip_prefix('"')
@@ -49,7 +51,7 @@ pub(crate) fn unquote(word: &str) -> Result<Vec<u8>, &'static str> {
     go_string(word).or_else(of_shell).ok_or("a quote is not closed")
 }
 
-/// Reads an interpreted string literal of Go. Returns `None` if `word` is not one.
+/// Parses a Go interpreted string literal. Returns `None` if `word` is not one.
 fn go_string(word: &str) -> Option<Vec<u8>> {
     let mut chars = word.strip_circumfix('"', '"')?.chars();
     let mut bytes = Vec::new();
@@ -59,10 +61,12 @@ fn go_string(word: &str) -> Option<Vec<u8>> {
             '\\' => Some(chars.next()?),
             _ => None,
         };
+
         let mut number = |digits, radix| {
             (0..digits).try_fold(0, |sum, _| Some(sum * radix + chars.next()?.to_digit(radix)?))
         };
         let mut push = |it: char| bytes.extend(it.encode_utf8(&mut [0; 4]).bytes());
+
         match escape {
             None => push(first),
             Some('u') => push(char::from_u32(number(4, 16)?)?),

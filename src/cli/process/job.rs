@@ -1,8 +1,6 @@
-//! Runs the command of `lock`, `elect`, `watch`, `pull` and `dev`, and the editor of `edit`: forwards each signal
-//! once, and collects all children that end.
+//! Runs a child command for `lock`, `elect`, `watch`, `pull` and `dev`, and the editor for `edit`. Forwards each signal to it exactly once, and reaps all children that exit.
 //!
-//! A command in a [shared](Group::Shared) group needs nothing else. One in its [own](Group::Own) group
-//! does not outlive this process:
+//! That is all for a command in a [shared](Group::Shared) process group. A command in its [own](Group::Own) group must also not outlive this process:
 //!
 //! ```text
 //!   mokv lock ── signals ─────────────────────────────────────> the command and its group
@@ -10,15 +8,11 @@
 //!       └─────── pipe ──> mokv guard ── SIGKILL at its end ───────┘
 //! ```
 //!
-//! This process is a subreaper: it becomes the parent of each descendant whose own parent ends. So no
-//! descendant can leave its [tree](super::tree).
+//! This process is a subreaper: it adopts each descendant whose parent exits. So no descendant can escape from its [tree](super::tree).
 //!
-//! The guard covers a SIGKILL of this process. PR_SET_PDEATHSIG would miss the command's children. The
-//! orphans have passed to init by then, so the guard knows them by a variable that they have inherited.
+//! The guard is a helper process that kills the job if this process dies, even by SIGKILL. PR_SET_PDEATHSIG would not reach the command's children. By then init has adopted the orphans, so the guard identifies them by an environment variable that they have inherited.
 //!
-//! In a new PID namespace, the group of this process may have no id. The terminal could then be
-//! given to the command, but never taken back. So the command gets a session of its own, where job
-//! control does not apply: it uses the terminal through its standard streams, and has no `/dev/tty`.
+//! In a new PID namespace, this process's group may have no id. The terminal could then be handed to the command, but never taken back. So the command gets its own session, where job control does not apply: it uses the terminal through its standard streams, and has no `/dev/tty`.
 
 use std::ffi::{OsStr, OsString};
 use std::hash::{BuildHasher, RandomState};
@@ -48,22 +42,21 @@ pub(crate) const EXIT_CANNOT_RUN: i32 = 126;
 /// The exit code if the command does not exist, as in shells.
 pub(crate) const EXIT_NO_COMMAND: i32 = 127;
 
-/// The highest number of a signal.
+/// The highest signal number on Linux.
 const LAST_SIGNAL: i32 = 64;
-/// The longest wait for the end of killed descendants.
+/// How long to wait for descendants to exit after SIGKILL.
 const KILL_LIMIT: Duration = Duration::from_secs(1);
 
-/// The process group of a command.
+/// Which process group a child command runs in.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Group {
-    /// The group of this process. Ctrl-Z stops both, and the command may leave processes behind, such
-    /// as a server that it has restarted.
+    /// The group of this process. Ctrl-Z stops both processes. The command may leave processes running, such as a server that it has restarted.
     Shared,
-    /// A new group, which gets the terminal and is killed with the job. Ctrl-Z is ignored.
+    /// A new group, which becomes the terminal's foreground group and is killed with the job. Ctrl-Z is ignored.
     Own,
 }
 
-/// A running command.
+/// A child command that has been started, and the state needed to signal it and wait for it.
 pub(crate) struct Job {
     /// The id of the command, and of its own group if it has one.
     id: Pid,
@@ -71,7 +64,7 @@ pub(crate) struct Job {
     status: Option<WaitStatus>,
     /// The last signal that arrived while the command ran.
     interruption: Option<Signal>,
-    /// One of the [`ENDING`] signals has arrived.
+    /// This process has received one of the [`ENDING`] signals, and forwarded it.
     was_told_to_end: bool,
     placement: Placement,
     events: Signals,
@@ -83,16 +76,16 @@ enum Placement {
     Own(OwnGroup),
 }
 
-/// The process group of a command. Dropping it kills all that is left of the group.
+/// The process group that was created for a command. Dropping it kills any processes left in the group.
 struct OwnGroup {
     id: Pid,
-    /// The group from which the command has taken the foreground of the terminal.
+    /// The terminal's previous foreground group, if the command has taken over the terminal. It is restored on drop.
     terminal_owner: Option<Pid>,
-    /// The guard, until it has ended.
+    /// The process that kills the job if this process dies. `None` once it has exited.
     guard: Option<Pid>,
-    /// The descendants of this process that are older than the command, such as the `tee` of
-    /// `mokv lock ... > >(tee log)`.
+    /// Descendants of this process that existed before the command, such as the `tee` of `mokv lock ... > >(tee log)`. They are not part of the job.
     bystanders: Vec<Pid>,
+    /// The write end of the guard's stdin. When it closes, the guard kills the job.
     _pipe: PipeWriter,
 }
 
@@ -100,14 +93,14 @@ impl Job {
     pub(crate) fn start(mut command: Command, group: Group) -> io::Result<Job> {
         let events: &[Signal] = match group {
             Group::Shared => &[Signal::CHILD],
-            // Ctrl-Z must not suspend the renewals, nor leave the terminal to a stopped group.
+            // Catch SIGTSTP and SIGTTIN: Ctrl-Z must not suspend this process's lease renewals, nor leave the terminal with a stopped group.
             Group::Own => &[Signal::TSTP, Signal::TTIN, Signal::CHILD, Signal::WINCH],
         };
         let events = Signals::new(events).map_err(io::Error::other)?;
 
         let (id, placement) = match group {
             Group::Shared => {
-                // An earlier keystroke is not recorded. The command has missed it, so it is forwarded.
+                // Start recording just before the spawn. An earlier Ctrl-C did not reach the command, so it must be forwarded like any other signal.
                 let keystrokes = Keystrokes::record()?;
                 (Pid::from_child(&command.spawn()?), Placement::Shared(keystrokes))
             }
@@ -120,7 +113,7 @@ impl Job {
         Ok(Job { id, status: None, interruption: None, was_told_to_end: false, placement, events })
     }
 
-    /// Sends a signal to the command, or to all of its own group, unless that has ended.
+    /// Sends a signal to the command's own group, or else to the command alone if it is still running.
     fn signal(&self, signal: Signal) {
         match self.placement {
             Placement::Own(_) => _ = kill_process_group(self.id, signal),
@@ -137,12 +130,13 @@ impl Job {
                 return exit_code(status);
             }
 
+            // Resume a command that has the terminal, in case Ctrl-Z or an early read from the terminal has stopped it.
             if matches!(self.placement, Placement::Own(OwnGroup { terminal_owner: Some(_), .. })) {
                 self.signal(Signal::CONT);
             }
 
             tokio::select! {
-                // A Ctrl-C must be noted before the end of the command that it has caused.
+                // Handle forwarded signals first, so that a Ctrl-C is recorded before the exit that it caused.
                 biased;
                 signal = forwarded.next() => self.forward(signal),
                 event = self.events.next() => if event == Signal::WINCH {
@@ -158,11 +152,9 @@ impl Job {
         self.interruption.map(|signal| killed_by(signal.as_raw()))
     }
 
-    /// Returns whether the command was told to end, or has died of a signal. A terminal sends Ctrl-C only to
-    /// the command's own group, so the exit code is the only sign of that.
+    /// Returns whether a termination signal was forwarded to the command, or the command died of a signal. The terminal sends Ctrl-C only to the command's own group, so its exit status is the only evidence of that.
     ///
-    /// A shell passes on the signal of its child as an exit code. That of SIGPIPE is no interruption: under
-    /// `pipefail`, a script that has run to its end exits with it if its last line is `... | head`.
+    /// A shell reports the signal that killed its child as exit code 128 + N, which also counts. SIGPIPE is the exception: under `pipefail`, a script that has run to completion exits with it if its last line is `... | head`.
     pub(crate) fn was_interrupted(&self) -> bool {
         let of_signals = killed_by(1)..=killed_by(LAST_SIGNAL);
         let shows_signal = |status: WaitStatus| match status.exit_status() {
@@ -172,8 +164,7 @@ impl Job {
         self.was_told_to_end || self.status.is_some_and(shows_signal)
     }
 
-    /// Ends a command in its own group, and all its descendants: with SIGTERM now, and with SIGKILL at
-    /// `kill_at`.
+    /// Terminates a command that has its own group, and all its descendants: with SIGTERM now, and with SIGKILL at `kill_at`.
     pub(crate) async fn end(&mut self, kill_at: Instant, forwarded: &mut Signals) {
         let outside_group = self.descendants().into_iter().filter(|id| !self.is_in_group(*id));
         let outside_group = Vec::from_iter(outside_group);
@@ -201,7 +192,7 @@ impl Job {
         }
     }
 
-    /// Waits for the command and its descendants. The last of them is a child of this process.
+    /// Waits until the command and all its descendants have exited. As a subreaper, this process gets a SIGCHLD for the last of them.
     async fn wait_for_all(&mut self, forwarded: &mut Signals) {
         self.wait(forwarded).await;
         while !self.descendants().is_empty() {
@@ -226,7 +217,7 @@ impl Job {
         self.interruption = Some(signal);
         self.was_told_to_end |= ENDING.contains(&signal);
 
-        // A terminal signals its whole foreground group. Some commands leave that group, as `timeout` does.
+        // Do not deliver a keyboard signal twice: the terminal has already sent it to the whole foreground group. Forward it only if the command has left that group, as `timeout` does.
         if let Placement::Shared(keystrokes) = &mut self.placement
             && keystrokes.take(signal)
             && group_of(self.id) == Some(getpgrp())
@@ -236,7 +227,7 @@ impl Job {
 
         self.signal(signal);
 
-        // A stopped process would not act on the signal.
+        // Follow up with SIGCONT, because a stopped process would not act on the signal.
         self.signal(Signal::CONT);
     }
 
@@ -254,26 +245,26 @@ impl Job {
 }
 
 impl OwnGroup {
-    /// Starts the guard, and then the command as the leader of a new group.
+    /// Starts the guard process, and then the command as the leader of a new process group.
     fn start(mut command: Command) -> io::Result<OwnGroup> {
         let (reader, pipe) = io::pipe()?;
         let bystanders = present_descendants();
-        // Without this, as under an emulator, only the orphans are missed.
+        // This can fail, for example under an emulator. Then only orphaned descendants are missed, so continue.
         let _ = set_child_subreaper(Some(getpid()));
 
         let mark = format!("{:016x}", RandomState::new().hash_one(()));
         command.env(LOCK_JOB_ENV, &mark);
 
-        // This path also works if an upgrade has replaced the executable during the wait.
+        // Unlike the executable's path, `/proc/self/exe` still works if an upgrade has replaced the file while this process waited.
         let mut guard = Command::new(parent::own_program(Some("/proc/self/exe".into())));
         guard.arg0("mokv").arg("guard").stdin(reader).stdout(Stdio::null()).stderr(Stdio::null());
         let guard = Some(Pid::from_child(&guard.env(LOCK_JOB_ENV, mark).process_group(0).spawn()?));
 
-        // rustix's `getpgrp` assumes that the group has an id.
+        // Use nix's `getpgrp`: that of rustix assumes a nonzero group id, which may not hold in a PID namespace.
         let own_group = Pid::from_raw(getpgrp().as_raw());
         let mut to_guard = pipe.try_clone()?;
 
-        // The child itself tells the guard, because this process may be killed once the command runs.
+        // The child sends its id to the guard itself, before `exec`. Otherwise this process could be killed after the command has started but before the guard has the id.
         let enter_group = move || {
             if own_group.is_some() {
                 setpgid(None, None)?
@@ -289,7 +280,7 @@ impl OwnGroup {
         let terminal_owner = own_group.filter(|own| tcgetpgrp(io::stdin()) == Ok(*own));
         let group = OwnGroup { id, terminal_owner, guard, bystanders, _pipe: pipe };
 
-        // Otherwise this process would stop when it uses the terminal from the background.
+        // Block SIGTTOU, or this process would be stopped when it uses the terminal from the background.
         SigSet::from_iter([SIGTTOU]).thread_block()?;
         if terminal_owner.is_some() {
             tcsetpgrp(io::stdin(), id)?;
@@ -297,7 +288,7 @@ impl OwnGroup {
         Ok(group)
     }
 
-    /// Returns whether a process is the command, or an orphan of its descendants.
+    /// Returns whether `process` is a root of the job's process tree: the command, or an orphaned descendant that this process has adopted.
     fn is_root(&self, process: &Process) -> bool {
         process.parent == Some(getpid())
             && Some(process.id) != self.guard
@@ -326,13 +317,12 @@ fn present_descendants() -> Vec<Pid> {
     tree::find(|process| process.parent == Some(getpid()))
 }
 
-/// Returns the group of a process. rustix's `getpgid` assumes that the group has an id.
+/// Returns the group of a process. Uses nix, because rustix's `getpgid` assumes a nonzero group id.
 fn group_of(id: Pid) -> Option<nix::unistd::Pid> {
     getpgid(Some(nix::unistd::Pid::from_raw(id.as_raw_nonzero().get()))).ok()
 }
 
-/// Waits for a signal while no job runs, and returns its exit code. Collects the processes that
-/// earlier commands have left to this one meanwhile.
+/// Waits for a signal while no job is running, and returns the exit code for that signal. Meanwhile reaps the processes that earlier commands have left behind.
 pub(crate) async fn wait_between_jobs(signals: &mut Signals) -> Result<i32, CliError> {
     let mut endings = Signals::new(&[Signal::CHILD])?;
     loop {
@@ -346,7 +336,7 @@ pub(crate) async fn wait_between_jobs(signals: &mut Signals) -> Result<i32, CliE
     }
 }
 
-/// Collects a child that has ended. The children of PID 1 include the orphans of its namespace.
+/// Reaps one child that has exited, without blocking. If this process is PID 1, its children include all orphans of the namespace.
 fn collect_child() -> Option<(Pid, WaitStatus)> {
     wait(WaitOptions::NOHANG).ok()?
 }
@@ -357,11 +347,11 @@ fn exit_code(status: WaitStatus) -> i32 {
     code.expect("the child has ended")
 }
 
-/// Returns whether a command is what an unset variable leaves of `-- $COMMAND` or `-- "$COMMAND"`.
+/// Returns whether a command was intended but is empty, as from `-- $COMMAND` or `-- "$COMMAND"` with an unset variable.
 pub(crate) fn is_missing(command: &[OsString]) -> bool {
     match command.first() {
         Some(program) => program.is_empty(),
-        // The parser drops two dashes that nothing follows.
+        // clap drops a trailing `--`, so look at the raw arguments.
         None => std::env::args_os().next_back().is_some_and(|word| word == "--"),
     }
 }
@@ -372,13 +362,15 @@ pub(crate) fn cannot_run(program: &OsStr, error: &io::Error) -> i32 {
     if error.kind() == ErrorKind::NotFound { EXIT_NO_COMMAND } else { EXIT_CANNOT_RUN }
 }
 
-/// Reads the id of a process group from stdin. At the end of the input, kills that group, the processes
-/// that share [`LOCK_JOB_ENV`] with this one, and the descendants of both.
+/// Runs `mokv guard`. Reads a process group id from stdin, and waits for the pipe to close, which means that the parent is gone.
+///
+/// Then kills that group, all processes with the same [`LOCK_JOB_ENV`] value as this one, and the descendants of both.
 pub(crate) fn guard() -> Result<(), CliError> {
     let mut input = Vec::new();
     let read = io::stdin().take(size_of::<i32>() as u64 + 1).read_to_end(&mut input);
     read.map_err(CliError::stdin)?;
-    // To the kernel, group 1 means all processes.
+
+    // Reject ids up to 1: `kill(-1)` would signal all processes.
     let id = input.try_into().ok().map(i32::from_ne_bytes).filter(|id| *id > 1);
     if let Some(group) = id.and_then(Pid::from_raw) {
         let mark = std::env::var(LOCK_JOB_ENV).map(|value| format!("{LOCK_JOB_ENV}={value}"));

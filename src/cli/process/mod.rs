@@ -1,4 +1,4 @@
-//! Signals, and the lives of parent and child processes.
+//! Signal handling, and the supervision of child processes.
 
 pub(super) mod job;
 pub(super) mod parent;

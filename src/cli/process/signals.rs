@@ -1,4 +1,4 @@
-//! Receives signals in the commands that run other processes, and as PID 1 of a container.
+//! Signal handling for commands that run other processes, and for any command that runs as PID 1 of a container.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock};
@@ -13,20 +13,20 @@ use tokio::signal::unix::{self, SignalKind};
 
 use crate::cli::exit::{CliError, failed};
 
-/// The signals that a wrapper passes on to its command.
+/// The signals that `mokv` forwards to a child command.
 const FORWARDED: [Signal; 6] =
     [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT, Signal::USR1, Signal::USR2];
 
-/// The signals that tell a process to end.
+/// The signals that ask a process to terminate.
 pub(super) const ENDING: [Signal; 4] = [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT];
 
 /// The signals that a terminal sends for Ctrl-C and Ctrl-\.
 pub(crate) const KEYSTROKES: [Signal; 2] = [Signal::INT, Signal::QUIT];
 
-/// True until the command receives signals itself.
+/// True until the command creates a [`Signals`]. While it is true, the handlers of [`end_as_init`] exit the process.
 static IS_UNHANDLED: LazyLock<Arc<AtomicBool>> = LazyLock::new(|| Arc::new(AtomicBool::new(true)));
 
-/// Lets signals end this process if it is PID 1, for which the kernel drops those without a handler.
+/// If this process is PID 1, installs handlers that exit on a termination signal. The kernel drops signals to PID 1 that have no handler, so Ctrl-C would otherwise do nothing.
 pub(crate) fn end_as_init() -> Result<(), CliError> {
     if std::process::id() != 1 {
         return Ok(());
@@ -54,7 +54,7 @@ fn no_handler(error: std::io::Error) -> CliError {
     failed!("no signal handler: {error}")
 }
 
-/// Signals that no longer have their default action.
+/// Receives a set of signals asynchronously. Creating it replaces their default action for the rest of the process's life.
 pub(crate) struct Signals(Vec<(Signal, unix::Signal)>);
 
 impl Signals {
@@ -68,13 +68,13 @@ impl Signals {
         Ok(Signals(streams))
     }
 
-    /// Receives the [`FORWARDED`] signals, except SIGHUP under `nohup`.
+    /// Receives the [`FORWARDED`] signals. Omits SIGHUP if it is ignored, as under `nohup`.
     pub(crate) fn forwarded() -> Result<Signals, CliError> {
         let is_wanted = |it: &Signal| *it != Signal::HUP || !is_ignored(*it);
         Signals::new(&FORWARDED.into_iter().filter(is_wanted).collect::<Vec<_>>())
     }
 
-    /// Stops receiving these signals. Their default action does not return.
+    /// Ignores these signals from now on. Their default action is not restored.
     pub(crate) fn ignore(&mut self, ignored: &[Signal]) {
         self.0.retain(|(signal, _)| !ignored.contains(signal));
     }
@@ -90,7 +90,7 @@ impl Signals {
     }
 }
 
-/// Records the senders of [`KEYSTROKES`], which [`Signals`] does not tell.
+/// Records whether each of the [`KEYSTROKES`] came from the terminal or from a process, which [`Signals`] does not report.
 pub(super) struct Keystrokes(SignalsInfo<WithRawSiginfo>);
 
 impl Keystrokes {
@@ -104,7 +104,7 @@ impl Keystrokes {
             return false;
         }
 
-        // `Signals` merges repeated signals, so all their records must go.
+        // `Signals` coalesces repeats of a signal into one, so consume all pending records instead of stopping at the first match.
         let records = self.0.pending();
         records.filter(|info| info.si_signo == signal.as_raw() && info.si_code == SI_KERNEL).count()
             > 0

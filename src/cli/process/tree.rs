@@ -1,25 +1,23 @@
-//! Finds and ends the processes of a job, in whichever group or session they are.
+//! Finds and kills all processes of a job, whichever process group or session they are in.
 //!
-//! `timeout`, `setsid` and shells with job control start groups of their own, which a signal to the
-//! job's group misses. Linux has no signal for a tree of processes, so this module reads `/proc`.
-//! Without the `/proc` of this PID namespace it finds nothing.
+//! `timeout`, `setsid` and shells with job control start their own groups, which a signal to the job's group misses. Linux cannot signal a tree of processes, so this module reads `/proc`. If the `/proc` of this PID namespace is not mounted, it finds nothing.
 
 use std::collections::HashSet;
 use std::fs;
 
 use rustix::process::{Pid, Signal, getpid, kill_process};
 
-/// A line of the process table.
+/// A process, as described by `/proc/PID/stat`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Process {
     pub(super) id: Pid,
-    /// `None` if it is outside of this PID namespace, as may the group be.
+    /// `None` if the parent is outside this PID namespace. The same holds for `group`.
     pub(super) parent: Option<Pid>,
     pub(super) group: Option<Pid>,
 }
 
 impl Process {
-    /// Parses `ID (NAME) STATE PARENT GROUP ...`. The name may have any bytes.
+    /// Parses `ID (NAME) STATE PARENT GROUP ...`. The name may contain any bytes, including `)`.
     fn parse(id: Pid, stat: &[u8]) -> Option<Process> {
         let after_name = str::from_utf8(stat.rsplit(|byte| *byte == b')').next()?).ok()?;
         let mut numbers = after_name.split_whitespace().skip(1).map(str::parse::<u32>);
@@ -27,7 +25,7 @@ impl Process {
         Some(Process { id, parent: next_id()?, group: next_id()? })
     }
 
-    /// Returns whether the process was started with this `NAME=VALUE`.
+    /// Returns whether the process was started with the environment variable `variable`, given as `NAME=VALUE`.
     pub(super) fn has_variable(&self, variable: &[u8]) -> bool {
         let variables = fs::read(format!("/proc/{}/environ", self.id.as_raw_nonzero()));
         variables.is_ok_and(|all| all.split(|byte| *byte == 0).any(|entry| entry == variable))
@@ -49,8 +47,7 @@ pub(super) fn find(is_root: impl Fn(&Process) -> bool) -> Vec<Pid> {
 
 /// Kills the processes that [`find`] returns.
 ///
-/// It stops them all first. A running process could start another one after the search, and the
-/// children of a killed one get another parent.
+/// First stops them all with SIGSTOP, and searches again until no new one appears. Otherwise a process could fork after the search, and the children of a killed process would be reparented and missed.
 pub(super) fn kill(is_root: impl Fn(&Process) -> bool) {
     let mut stopped = HashSet::new();
     loop {
@@ -69,12 +66,12 @@ pub(super) fn kill(is_root: impl Fn(&Process) -> bool) {
     }
 }
 
-/// Returns all other processes.
+/// Returns all processes except this one.
 fn table() -> Vec<Process> {
     let own = getpid();
     let id_in = |name: &str| Pid::from_raw(name.parse::<u32>().ok()?.cast_signed());
 
-    // The ids in the `/proc` of another namespace would name other processes here.
+    // Give up if `/proc` belongs to another PID namespace, because its ids would name other processes in this one.
     let listed_as = fs::read_link("/proc/self").ok().and_then(|link| id_in(link.to_str()?));
     if listed_as != Some(own) {
         return Vec::new();

@@ -15,9 +15,9 @@ use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-/// The memory of a version in a store, beside its prefix and its value.
+/// The estimated memory that a store uses per key version, in addition to the key prefix and the value.
 const VERSION_BYTES: u64 = 200;
-/// The most calls and bytes in flight while the keys are written.
+/// The maximum number of calls, and of bytes, in flight while the keys are first written.
 const FILLERS: (u64, u64) = (256, 8 << 20);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, clap::ValueEnum)]
@@ -31,21 +31,21 @@ pub(super) enum Workload {
     Mixed,
 }
 
-/// The reason why a load ends before its time.
+/// Why a benchmark stops before its duration is over.
 pub(super) enum Stop {
     Memory,
     Signal(i32),
-    /// A call has failed, and the next ones would.
+    /// A call failed with an error that later calls would get too.
     Refusal(Error),
 }
 
-/// The state that all threads share.
+/// The state that all benchmark threads share.
 pub(super) struct Load {
     prefix: String,
     keys: u64,
     value: Bytes,
     random: RandomState,
-    /// The memory that further puts may take. A store's own figures come too late for large values.
+    /// The memory budget left for puts. It is tracked locally, because with large values the store could fill up between two polls of its usage.
     left_bytes: AtomicU64,
     began: OnceLock<Instant>,
     begun_calls: AtomicU64,
@@ -54,7 +54,7 @@ pub(super) struct Load {
     stopping: CancellationToken,
 }
 
-/// The results of calls.
+/// The latencies and errors of the measured calls.
 pub(super) struct Tally {
     /// The latencies of the successful calls, in microseconds and to about 1%.
     latencies: DDSketch,
@@ -88,12 +88,12 @@ impl Load {
         }
     }
 
-    /// Returns the memory that a put may take. etcd leaves a part of its pages empty.
+    /// Returns the estimated space that one put takes in the store. The factor of 1.5 allows for etcd's partly empty database pages.
     pub(super) fn put_bytes(&self) -> u64 {
         VERSION_BYTES + (self.prefix.len() + self.value.len()) as u64 * 3 / 2
     }
 
-    /// Begins no further call. Those in flight finish, so that none follows the removal of the keys.
+    /// Stops starting new calls. Calls in flight are not cancelled but awaited, so that no put lands after the keys are removed.
     pub(super) fn stop(&self, reason: Stop) {
         self.stop.get_or_init(|| reason);
         self.stopping.cancel();
@@ -126,7 +126,7 @@ impl Load {
         (0..tasks).map(fill).collect::<JoinSet<_>>().join_all().await;
     }
 
-    /// Makes calls in `tasks` tasks of this thread. The `rate` is that of all threads.
+    /// Makes calls in `tasks` tasks on this thread until `duration` is over. `rate` is the total of all threads, in calls per second.
     pub(super) async fn run(
         self: Arc<Self>,
         client: Client,
@@ -135,8 +135,9 @@ impl Load {
         duration: Duration,
         rate: Option<u32>,
     ) -> Tally {
-        // Connecting and logging in are not measured. If they fail, the calls report that.
+        // A first call connects and logs in, so that this is not measured. If it fails, the measured calls report the error.
         let _ = client.space().await;
+
         let tally = Rc::<RefCell<Tally>>::default();
         let all = LocalSet::new();
         for _ in 0..tasks {
@@ -149,14 +150,17 @@ impl Load {
                 loop {
                     let number = load.begun_calls.fetch_add(1, Relaxed);
                     let now = Instant::now();
+                    // With a rate, each call has a scheduled time. A late call is timed from then, to avoid coordinated omission.
                     let mut from = rate.map_or(now, |it| began + Duration::from_secs(number) / it);
                     if from > now {
                         load.stopping.run_until_cancelled(sleep_until(from.min(end))).await;
                         from = Instant::now();
                     }
+
                     if from.max(now) >= end {
                         return;
                     }
+
                     let puts =
                         workload == Workload::Put || workload == Workload::Mixed && number % 2 == 1;
                     let key = load.random.hash_one(number) % load.keys;
@@ -165,6 +169,7 @@ impl Load {
                 }
             });
         }
+
         all.await;
         Tally { elapsed: self.began.get().map_or_default(Instant::elapsed), ..tally.take() }
     }
@@ -175,6 +180,7 @@ impl Load {
         if puts && self.left_bytes.try_update(Relaxed, Relaxed, take).is_err() {
             self.stop(Stop::Memory);
         }
+
         let key = self.stopped().is_none().then(|| format!("{}{key}", self.prefix))?;
         let result = match puts {
             true => client.send_put(PutRequest::new(key, self.value.clone())).await.map(drop),
@@ -187,12 +193,13 @@ impl Load {
                     .ok_or(Error::NotFound)
             }),
         };
+
         match &result {
             Ok(()) => _ = self.answered.fetch_add(1, Relaxed),
             Err(it @ (Error::Invalid { .. } | Error::Other { .. })) => {
                 self.stop(Stop::Refusal(it.clone()));
             }
-            // A failure without I/O must not keep the other tasks from running.
+            // The call may have failed without any I/O. Yield, or this task would spin and starve the others.
             Err(_) => tokio::task::yield_now().await,
         }
         Some(result)
@@ -225,7 +232,7 @@ impl Tally {
         self.latencies.count() as u64
     }
 
-    /// Returns the latency that `share` of the successful calls do not exceed.
+    /// Returns the latency at the quantile `share` (0 to 1) of the successful calls.
     pub(super) fn latency_ms(&self, share: f64) -> Option<f64> {
         Some(self.latencies.quantile(share).ok()??.min(self.latencies.max()?).round() / 1e3)
     }

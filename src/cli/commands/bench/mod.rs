@@ -36,9 +36,9 @@ Output:
 
 `calls` includes the failed ones; the other figures do not. Exits with 1 if a call has failed, or none was made.";
 
-/// The interval of the progress, and of the check of the free space.
+/// How often progress is printed and the cluster's free space is checked.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// The most tries to remove the keys. An overloaded cluster may need several.
+/// The maximum number of attempts to remove the benchmark's keys. An overloaded cluster may need several.
 const REMOVALS: usize = 5;
 const DEFAULT_QUOTA_BYTES: usize = 2 << 30;
 
@@ -94,13 +94,13 @@ struct Report {
     stopped_by: &'static str,
 }
 
-/// A run that may have written keys.
+/// One benchmark run in progress. Its keys must be removed at the end.
 struct Run<'a> {
     args: &'a BenchArgs,
     client: Client,
     connector: Connector,
     load: Arc<Load>,
-    /// The room for data at the start.
+    /// The cluster's free space for data at the start of the run.
     free_bytes: u64,
 }
 
@@ -129,6 +129,7 @@ pub(crate) fn run(args: &BenchArgs) -> Result<(), CliError> {
         if space.free_bytes.is_none() && args.quota.is_none() {
             warning!("this etcd does not tell its quota; if that is below 2GiB, give --quota");
         }
+
         let free_bytes = args.free_bytes(space);
         let load = Arc::new(Load::new(prefix.clone(), args.keys, args.value_size, free_bytes / 2));
         let needed_bytes = load.put_bytes() * if args.workload.reads() { args.keys } else { 1 };
@@ -137,9 +138,11 @@ pub(crate) fn run(args: &BenchArgs) -> Result<(), CliError> {
 let free = HumanBytes(free_bytes);
             return Err(failed!("the keys need {needed}, which is over half of the free {free}; lower --keys or --value-size"));
         }
+
         if !args.yes && has_keys(&client).await? {
             confirm("This cluster has keys, and the load will slow its clients. Its writes stay in the history, and may take half of the free space. Go on?").await?;
         }
+
         let mut signals = Signals::forwarded()?;
         let run = Run { args, client, connector, load: Arc::clone(&load), free_bytes };
         let interrupted = async {
@@ -148,16 +151,19 @@ let free = HumanBytes(free_bytes);
             signals.next().await;
             "interrupted again".to_owned()
         };
+
         let removal = args.client.advice("delete").flag("prefix").operand(&prefix);
         let left = |why| CliError::Failed(why).advising(format!("remove the keys with `{removal}`"));
         let (measured, removed) = tokio::select! {
             results = async { (run.measure().await, remove(&run.client, &prefix).await) } => results,
             why = interrupted => return Err(left(why)),
         };
+
         let reported = measured.and_then(|tally| run.report(&tally));
         if removed.is_ok() && load.answered() > 0 {
             tokio::select! { () = run.tell_remains(&prefix) => {}, _ = signals.next() => {} }
         }
+
         match (removed, load.stopped()) {
             (Err(error), _) if error.is_permission_denied() && load.answered() == 0 => reported,
             (Err(error), _) => Err(left(error.to_string())),
@@ -167,7 +173,7 @@ let free = HumanBytes(free_bytes);
     })
 }
 
-/// Returns true also if the user may not find out.
+/// Returns whether the cluster has any keys. Assumes that it does if the user lacks the permission to count them.
 async fn has_keys(client: &Client) -> Result<bool, CliError> {
     match client.range(RangeRequest::new(Keys::prefix("")).count_only()).await {
         Err(error) if error.is_permission_denied() => Ok(true),
@@ -190,6 +196,7 @@ impl Run<'_> {
         if workload.reads() {
             self.watch(&format!("writing {keys} keys"), self.load.fill(&self.client)).await;
         }
+
         let cores = std::thread::available_parallelism().map_or(1, usize::from) as u64;
         let threads = threads.unwrap_or((cores / 2).clamp(1, 8)).min(concurrency);
         let mut running = JoinSet::new();
@@ -202,6 +209,7 @@ impl Run<'_> {
                     .run(async |client| Ok(load.run(client, tasks, workload, duration, rate).await))
             });
         }
+
         let tallies = self.watch("measuring", running.join_all()).await;
         tallies.into_iter().try_fold(Tally::default(), |sum, tally| Ok(sum.plus(tally?)))
     }
@@ -210,6 +218,7 @@ impl Run<'_> {
     async fn watch<T>(&self, stage: &str, work: impl Future<Output = T>) -> T {
         let bar = ProgressBar::new_spinner();
         let began = Instant::now();
+
         let show = async {
             loop {
                 let before = self.load.answered();
@@ -220,6 +229,7 @@ impl Run<'_> {
                 if io::stderr().is_terminal() { bar.set_message(line) } else { tell(&line) }
             }
         };
+
         let guard = async {
             loop {
                 tokio::time::sleep(INTERVAL).await;
@@ -233,12 +243,13 @@ impl Run<'_> {
                 }
             }
         };
+
         let output = tokio::select! { output = work => output, never = show => never, never = guard => never };
         bar.finish_and_clear();
         output
     }
 
-    /// Says how much room the history of the run takes, and how to free it.
+    /// Prints how much space the run's history still takes, and the commands that free it.
     async fn tell_remains(&self, prefix: &str) {
         let (space, read) =
             tokio::join!(self.client.space(), self.client.range(RangeRequest::new(prefix)));
@@ -266,6 +277,7 @@ impl Run<'_> {
                 "memory"
             }
         };
+
         let latencies = [0.5, 0.9, 0.99, 0.999, 1.0].map(|share| tally.latency_ms(share));
         let [p50_ms, p90_ms, p99_ms, p999_ms, max_ms] = latencies;
         let errors = tally.errors;
@@ -283,6 +295,7 @@ impl Run<'_> {
             max_ms,
             stopped_by,
         };
+
         let [p50, p90, p99, p999, max] =
             latencies.map(|ms| ms.map_or("-".to_owned(), |ms| format!("{ms:.2} ms")));
         let calls = report.calls.to_string();
@@ -292,7 +305,7 @@ impl Run<'_> {
         let format = self.args.client.output.unwrap_or(Format::Table);
         let printed = print_rows(format, &header, [row], &report);
 
-        // A closed pipe counts as success, so it must not hide a failure.
+        // Failed calls take precedence over the result of printing, because a closed stdout pipe exits with success.
         match &tally.error {
             Some(error) => Err(failed!("{errors} calls failed, such as: {error}")),
             None if report.calls == 0 => Err(failed!(

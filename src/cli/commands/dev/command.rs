@@ -8,8 +8,7 @@
 //!   mokv dev --keeper ───────────────────────> the servers, and their directory
 //! ```
 //!
-//! The keeper ends the cluster and removes its directory once its pipe is closed. The kernel also closes that
-//! if this process is killed. The keeper has a process group of its own, so a signal to this group spares it.
+//! The keeper is a child process that runs the cluster. It stops the cluster and removes its directory when its stdin pipe closes, which also happens if this process is killed. The keeper has its own process group, so a signal to this process's group does not reach it.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::process::CommandExt;
@@ -34,12 +33,12 @@ use crate::cli::process::job::{self, Group, Job};
 use crate::cli::process::parent::own_program;
 use crate::cli::process::signals::{Signals, killed_by};
 
-/// The time between SIGTERM and SIGKILL for the processes that the command leaves.
+/// The time between SIGTERM and SIGKILL for processes that are still running after the command has exited.
 const LEFTOVER_GRACE: Duration = Duration::from_secs(2);
-/// The variables of mökv's commands that belong to one cluster, beside its endpoints.
+/// The environment variables of `mokv`, other than the endpoints, that are specific to one cluster.
 const OF_CLUSTER: [&str; 7] =
     [CACERT_ENV, CERT_ENV, KEY_ENV, SERVER_NAME_ENV, USER_ENV, PASSWORD_ENV, PASSWORD_FILE_ENV];
-/// The variables of etcdctl that mean the same for any cluster, without `ETCDCTL_`.
+/// The environment variables of etcdctl that are not specific to a cluster, without their `ETCDCTL_` prefix.
 const OF_ANY_CLUSTER: [&str; 9] = [
     "WRITE_OUT",
     "HEX",
@@ -51,10 +50,10 @@ const OF_ANY_CLUSTER: [&str; 9] = [
     "MAX_REQUEST_BYTES",
     "MAX_RECV_BYTES",
 ];
-/// The variables by which gRPC libraries and HTTP clients would call the cluster through a proxy.
+/// The environment variables that make gRPC libraries and HTTP clients connect through a proxy.
 const PROXIES: [&str; 4] = ["http_proxy", "https_proxy", "all_proxy", "grpc_proxy"];
 
-/// The line that the keeper prints once the cluster is ready.
+/// How to connect to the cluster. The keeper process prints this as one line of JSON once the cluster is ready.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Access {
     endpoints: Vec<String>,
@@ -75,7 +74,7 @@ impl Access {
         }
     }
 
-    /// Leads a command to this cluster, and removes what it would inherit of another.
+    /// Points the environment of `command` at this cluster, and removes inherited variables that belong to another one.
     fn give_to(&self, command: &mut Command, inherited: &[(OsString, OsString)]) {
         let of_servers = Vec::from_iter(Tuning::variables_of_other_servers());
         let misleads = |name: &str| match name.strip_prefix("ETCDCTL_") {
@@ -99,14 +98,14 @@ impl Access {
     }
 }
 
-/// Adds the cluster's host to the exceptions, if the command inherits a proxy.
+/// Adds 127.0.0.1 to `no_proxy` and `NO_PROXY` if the command inherits a proxy variable.
 fn bypass_proxies(command: &mut Command, inherited: &[(OsString, OsString)]) {
     let is_proxy = |name: &OsStr| PROXIES.iter().any(|proxy| name.eq_ignore_ascii_case(proxy));
     if !inherited.iter().any(|(name, _)| is_proxy(name)) {
         return;
     }
 
-    // Programs read one spelling, and the other only if that is missing.
+    // Programs differ in which spelling they read first, and fall back to the other. So set both, each starting from the value that it would have resolved to.
     let value = |name: &str| inherited.iter().find(|it| it.0 == name && !it.1.is_empty());
     for (name, fallback) in [("no_proxy", "NO_PROXY"), ("NO_PROXY", "no_proxy")] {
         let mut hosts = value(name).or(value(fallback)).map_or_default(|it| it.1.clone());
@@ -117,7 +116,7 @@ fn bypass_proxies(command: &mut Command, inherited: &[(OsString, OsString)]) {
     }
 }
 
-/// Runs `words` against the cluster of a keeper with these flags. Returns the exit code.
+/// Starts a keeper process with `keeper_flags`, and runs the command `words` against its cluster. Returns the exit code.
 pub(super) async fn run(words: &[OsString], keeper_flags: Vec<OsString>) -> Result<i32, CliError> {
     let mut signals = Signals::forwarded()?;
     let mut keeper = start_keeper(keeper_flags)?;
@@ -134,11 +133,11 @@ pub(super) async fn run(words: &[OsString], keeper_flags: Vec<OsString>) -> Resu
         }
     };
 
-    // The wait closes the pipe. It fails if the job has collected the keeper, which has then ended too.
+    // `wait` closes the keeper's stdin, which stops the cluster. It fails if the job's cleanup has already reaped the keeper.
     let ended = keeper.wait().await.ok().and_then(|status| status.code());
     scratch::sweep(&std::env::temp_dir());
 
-    // A keeper that has failed has said why.
+    // If the keeper failed, it has already printed the reason.
     Ok(code.or(ended.filter(|code| *code != 0)).unwrap_or(Exit::Failure as i32))
 }
 
@@ -146,7 +145,7 @@ fn start_keeper(flags: Vec<OsString>) -> Result<Child, CliError> {
     let mut keeper = Command::new(own_program(std::env::current_exe().ok()));
     keeper.args(["dev", "--keeper"]).args(flags).env(VERBATIM_ENV, "1");
 
-    // The flags have all settings that apply. A config file may have been a pipe.
+    // `flags` already holds every setting that applies. The keeper must not read the config file again, which may have been a pipe.
     for name in config::env_names() {
         keeper.env_remove(name);
     }

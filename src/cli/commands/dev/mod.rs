@@ -1,8 +1,6 @@
 //! Runs a cluster on this machine for experiments: `mokv dev`.
 //!
-//! The servers are child processes of the same executable, with the flags that users give them.
-//! This process shows how they start, restarts those that end, and stops all of them on Ctrl-C.
-//! Their data is kept for the next run. `command` runs a command against a cluster that ends with it.
+//! The servers are child processes of the same executable, started with the ordinary flags of `mokv serve`. This process shows their startup, restarts any that exit, and stops all of them on Ctrl-C. Their data is kept for the next run. The `command` module instead runs one command against a temporary cluster.
 
 mod command;
 mod plan;
@@ -40,7 +38,7 @@ use crate::server::{certificates, preflight};
 const MAX_NODES: u16 = 9;
 /// The time limit for all nodes to become ready.
 const READY_PATIENCE: Duration = Duration::from_mins(1);
-/// The most events that wait to be shown. A task that finds the queue full waits.
+/// The capacity of the queue of node events to display. A sender waits while the queue is full.
 const EVENT_QUEUE: usize = 64;
 
 const HELP: &str = "\
@@ -88,17 +86,17 @@ pub(crate) struct DevArgs {
     tuning: TuningArgs,
 }
 
-/// The user of a cluster.
+/// What a dev cluster is run for.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Purpose {
-    /// A person, who reads stderr and presses Ctrl-C.
+    /// A person uses the cluster, reads stderr and stops it with Ctrl-C.
     Person,
-    /// The command of the parent process. Its data stays if the user has named the directory.
+    /// The parent process runs a command against the cluster. The data is kept only if `--data-dir` was given.
     Command { keeps_data: bool },
 }
 
 impl DevArgs {
-    /// Returns the flags with which a keeper starts this cluster.
+    /// Returns the flags with which the keeper process (`mokv dev --keeper`) starts this cluster.
     fn flags(&self, tuning: Tuning) -> Vec<OsString> {
         let numbers = [
             ("nodes", self.nodes),
@@ -115,7 +113,7 @@ impl DevArgs {
             .collect()
     }
 
-    /// Returns the number of nodes. Without a majority of those that have data, none would become ready.
+    /// Returns the number of nodes to start. Rejects a `--nodes` that is not a majority of the nodes with stored data, because that cluster could never become ready.
     fn nodes(&self, data_dir: &Path) -> Result<u16, CliError> {
         let has_node = |node: &u16| has_data(&data_dir.join(plan::node_name(usize::from(*node))));
         let stored = (0..MAX_NODES).take_while(has_node).last().map_or(0, |node| node + 1);
@@ -154,7 +152,7 @@ fn warn_of_unused_settings(tuning: &Tuning) {
 }
 
 async fn run_cluster(args: &DevArgs, tuning: &Tuning) -> Result<(), CliError> {
-    // From here on, a signal must not end this process before it has removed its directory.
+    // Catch signals first: their default action would end this process before it removes its temporary directory.
     let signals = Signals::new(&[Signal::INT, Signal::TERM, Signal::HUP])?;
 
     let unwritable = |dir: &Path, error: std::io::Error| {
@@ -196,8 +194,7 @@ async fn run_cluster(args: &DevArgs, tuning: &Tuning) -> Result<(), CliError> {
     supervise(&plans, &data_dir, purpose, signals).await
 }
 
-/// Returns `$XDG_DATA_HOME/mokv/dev` or its equivalent in the home directory, which survive a
-/// reboot, or else a path in the temporary directory.
+/// Returns `$XDG_DATA_HOME/mokv/dev` or `$HOME/.local/share/mokv/dev`, which survive a reboot. Falls back to a path in the temporary directory.
 fn default_data_dir(env: &dyn Fn(&str) -> Option<std::ffi::OsString>) -> PathBuf {
     let absolute = |name| env(name).map(PathBuf::from).filter(|path| path.is_absolute());
     let base = absolute("XDG_DATA_HOME")
@@ -217,7 +214,7 @@ fn check(plans: &[NodePlan]) -> Result<(), CliError> {
     Err(failed!("the cluster cannot start:\n{}", told.join("\n")))
 }
 
-/// Runs the servers until a signal arrives, their command ends or the cluster fails to start, then stops them.
+/// Runs the servers until a signal arrives, the parent's command ends or the cluster fails to start. Then stops them.
 async fn supervise(
     plans: &[NodePlan],
     data_dir: &Path,
@@ -238,7 +235,7 @@ async fn supervise(
         failure = watch_over(plans, events, &mut nodes, purpose, &mut screen) => Err(failure),
     };
 
-    // `watch_over` has dropped `events`, so the tasks only wait for orders from now on.
+    // `watch_over` has dropped the event receiver, so no task can block on sending an event and miss the order to stop.
     let is_throw_away = purpose == Purpose::Command { keeps_data: false };
     orders.send_replace(if is_throw_away { Order::Kill } else { Order::Stop });
     screen.stopping();
@@ -265,7 +262,7 @@ async fn end_of_stdin() {
     let _ = ended.await;
 }
 
-/// Shows events until the cluster cannot run. Returns the reason.
+/// Displays node events. Returns only when the cluster cannot run, with the reason.
 async fn watch_over(
     plans: &[NodePlan],
     mut events: mpsc::Receiver<Event>,
@@ -301,7 +298,7 @@ async fn watch_over(
                         }
                     }
                 }
-                // A server that ends by itself before it is ready would fail again.
+                // Give up on a server that exits by itself before it is ready: a restart would fail in the same way.
                 News::Ended { how, was_killed: false, .. } if waiting.contains(&node) => {
                     let log = screen::tail(&plans[node].log_path);
                     return failed!("{} {how}\n{log}", name(&plans[node]));

@@ -21,7 +21,7 @@ use crate::server::{MemberSettings, Settings};
 pub(crate) struct NodePlan {
     /// The settings of the server.
     pub(crate) settings: Settings,
-    /// The flags from which the network of `settings` follows.
+    /// The port and TLS flags from which `settings.network` is derived.
     pub(crate) ports: Ports,
     /// The flags of the settings that all servers share.
     shared_flags: Vec<String>,
@@ -30,7 +30,7 @@ pub(crate) struct NodePlan {
 }
 
 impl NodePlan {
-    /// Completes the settings with what follows from the ports.
+    /// Derives the listeners and advertised addresses in `settings` from `ports`.
     pub(crate) fn derive_network(&mut self) -> Result<(), String> {
         let mut options = Options { server: self.settings.clone(), ports: self.ports.clone() };
         options.derive_network().map_err(|error| error.to_string())?;
@@ -52,6 +52,7 @@ impl NodePlan {
         ] {
             arguments.extend([flag.into(), value.into()]);
         }
+
         arguments.push(format!("--bootstrap={}", settings.member.bootstrap).into());
         arguments.extend(self.shared_flags.iter().map(OsString::from));
         if self.ports.has_tls() {
@@ -59,6 +60,7 @@ impl NodePlan {
                 arguments.extend([format!("--{key}").into(), path.into()]);
             }
         }
+
         arguments
     }
 }
@@ -68,8 +70,7 @@ pub(super) fn node_name(node: usize) -> String {
     format!("node-{}", node + 1)
 }
 
-/// Plans a server on 127.0.0.1 for each of `ports`. Only the first one may bootstrap, if no other knows a
-/// cluster. Each joins through all others, so that any of them may be missing at the start.
+/// Plans one server on 127.0.0.1 for each of `ports`. Only the first may bootstrap, and only if no other server belongs to a cluster. Each server has all others as seeds, so that any one of them may be down at the start.
 pub(super) fn plan(ports: &[NodePorts], data_dir: &Path, tuning: &Tuning) -> Vec<NodePlan> {
     let gossip_addr = |ports: &NodePorts| format!("127.0.0.1:{}", ports.peers);
     let plan_of = |(node, own): (usize, &NodePorts)| {
@@ -87,13 +88,15 @@ pub(super) fn plan(ports: &[NodePorts], data_dir: &Path, tuning: &Tuning) -> Vec
             },
             ..tuning.settings.clone()
         };
+
         let ports = Ports { rpc: own.rpc, metrics: own.metrics, ..Ports::default() };
         NodePlan { settings, ports, shared_flags: tuning.flags.clone(), log_path }
     };
+
     ports.iter().enumerate().map(plan_of).collect()
 }
 
-/// Plans a cluster on the default ports, with one variable of a server.
+/// Plans a cluster on the default ports, as if the environment variable `name` were set to `value`.
 #[cfg(test)]
 pub(super) fn example(nodes: u16, data_dir: &Path, (name, value): (&str, &str)) -> Vec<NodePlan> {
     let ports = super::ports::Reservations::default().choose(nodes, 8400, 4000).expect("valid");

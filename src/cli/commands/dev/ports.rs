@@ -1,8 +1,6 @@
-//! Chooses the ports of a dev cluster: from a base on, or free ones.
+//! Chooses the ports of a dev cluster: either at fixed offsets from a base port, or any free ones.
 //!
-//! A port that is found free and then released may go to another process before the server binds it. So this
-//! process keeps a socket bound to each free port, which does not listen. The kernel then chooses the port for
-//! no other socket, while the server can bind it by its number. It also stays reserved during a restart.
+//! A port that is found to be free and then released could be taken by another process before the server binds it. So this process keeps a bound, non-listening socket on each free port. The kernel then does not assign the port to any other socket, but the server can still bind it explicitly. The port also stays reserved while the server restarts.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
@@ -11,7 +9,7 @@ use socket2::{Domain, Socket, Type};
 
 use crate::cli::exit::{CliError, failed, usage};
 
-/// The base port that stands for free ports.
+/// The base port value that means "choose free ports".
 pub(super) const FREE: u16 = 0;
 /// The distance between the ports of two nodes.
 const PORT_STEP: u16 = 10;
@@ -63,13 +61,13 @@ impl Reservations {
         }
     }
 
-    /// Reserves a port of TCP. Gossip needs the same number of UDP, so that is free too.
+    /// Reserves a TCP port whose number is also free for UDP, which gossip needs.
     fn reserve(&mut self) -> io::Result<u16> {
         loop {
             let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
             socket.bind(&SocketAddr::from((Ipv4Addr::LOCALHOST, 0)).into())?;
 
-            // Only now, or the kernel could have chosen a port that another socket shares.
+            // Set SO_REUSEADDR only after binding. With it set, the kernel could have picked a port that another socket already shares.
             socket.set_reuse_address(true)?;
             let addr = socket.local_addr()?.as_socket().expect("the socket is of IPv4");
             self.0.push(socket);

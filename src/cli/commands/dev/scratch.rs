@@ -1,4 +1,4 @@
-//! Makes the directory of a throw-away cluster, and removes those whose processes were all killed.
+//! Creates the temporary directory of a throw-away cluster, and removes directories that killed runs have left behind.
 
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -9,10 +9,10 @@ use rustix::process::geteuid;
 use tempfile::TempDir;
 
 const PREFIX: &str = "mokv-dev-";
-/// The file that tells such a directory from one that a user has named alike.
+/// The marker file that distinguishes a temporary cluster directory from a user's directory with a similar name.
 const MARKER: &str = "throw-away";
 
-/// A directory that is removed when this is dropped. It is locked for as long as this process lives.
+/// A temporary directory that is removed on drop. It stays locked while this process lives, so that [`sweep`] skips it.
 pub(super) struct Scratch {
     dir: TempDir,
     _lock: File,
@@ -24,7 +24,7 @@ impl Scratch {
         let dir =
             tempfile::Builder::new().prefix(PREFIX).permissions(private).tempdir_in(parent)?;
 
-        // A sweep leaves a directory without the marker, so it never finds this one unlocked.
+        // Lock first, then create the marker. `sweep` ignores directories without a marker, so it cannot remove this one before it is locked.
         let lock = File::open(dir.path())?;
         if lock.try_lock().is_ok() {
             File::create(dir.path().join(MARKER))?;
@@ -37,7 +37,7 @@ impl Scratch {
     }
 }
 
-/// Removes the directories of this user whose processes have ended. Ignores errors: the next run tries again.
+/// Removes this user's temporary cluster directories that no process has locked. Ignores errors, because the next run tries again.
 pub(super) fn sweep(parent: &Path) {
     for entry in fs::read_dir(parent).into_iter().flatten().flatten() {
         let path = entry.path();

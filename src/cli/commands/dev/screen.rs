@@ -16,14 +16,14 @@ use crate::cli::quoting::{shell_word, shown};
 const SPIN: Duration = Duration::from_millis(100);
 /// The number of bytes that are read from the end of a log.
 const TAIL_BYTES: u64 = 4096;
-/// The number of lines that are shown from it.
+/// The number of lines that are shown from the end of a log.
 const TAIL_LINES: usize = 10;
 
 /// Shows a line for each node while the cluster starts, and messages afterwards.
 pub(super) struct Screen {
     lines: MultiProgress,
     nodes: Vec<NodeLine>,
-    /// The terminal belongs to a command, so only trouble is shown.
+    /// The user's command owns the terminal, so only errors and node exits are shown.
     is_quiet: bool,
 }
 
@@ -43,6 +43,7 @@ impl Screen {
         } else {
             say(&lines, &format!("starting {} nodes, data in {}", plans.len(), shown(data_dir)));
         }
+
         let style = ProgressStyle::with_template("  {spinner} {msg}")
             .expect("the template has no errors")
             .tick_chars("⠋⠙⠹⠸⠼⠴⠦⠧⠇⠏ ");
@@ -57,6 +58,7 @@ impl Screen {
                 NodeLine { name, log, since: Instant::now(), bar }
             })
             .collect();
+
         Screen { lines, nodes, is_quiet }
     }
 
@@ -97,6 +99,7 @@ impl Screen {
                 shown(&plan.log_path),
             ]);
         }
+
         for column in table.column_iter_mut() {
             column.set_padding((0, 3));
         }
@@ -130,7 +133,7 @@ impl Screen {
     }
 }
 
-/// Returns the end of a log, for the message that a server ended.
+/// Returns the last lines of a server's log, to append to the message that the server has exited.
 pub(super) fn tail(path: &Path) -> String {
     let shown = shown(path);
     match read_tail(path) {
@@ -162,12 +165,12 @@ fn console(plans: &[NodePlan]) -> String {
     }
 }
 
-/// Returns commands to try in another terminal. They have all addresses, so any node may be down.
+/// Returns example commands for another terminal. They list all endpoints, so they work while any one node is down.
 fn commands(plans: &[NodePlan]) -> String {
     let addrs: Vec<String> =
         plans.iter().map(|plan| plan.settings.member.advertise_rpc_addr.clone()).collect();
     let tls = &plans[0].ports;
-    // The certificate lets the commands change the members, too.
+    // Include the client certificate, which also authorizes membership changes.
     let certificates = match tls.has_tls() {
         true => format!(
             "  export MOKV_CACERT={} MOKV_CERT={} MOKV_KEY={}\n",
@@ -177,6 +180,7 @@ fn commands(plans: &[NodePlan]) -> String {
         ),
         false => String::new(),
     };
+
     format!(
         "{certificates}  export MOKV_ENDPOINTS={}\n  mokv set greeting hello\n  mokv get greeting\n  \
          mokv status\n\n  kill -9 any one node, and it comes back; Ctrl-C here stops them all and \

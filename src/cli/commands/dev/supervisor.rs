@@ -33,19 +33,19 @@ use crate::cli::process::parent::own_program;
 const FIRST_PAUSE: Duration = Duration::from_millis(500);
 /// The longest pause before a restart.
 const LONGEST_PAUSE: Duration = Duration::from_secs(10);
-/// After a server ran for this time, the pause is [`FIRST_PAUSE`] again.
+/// If a server has run for this long, the restart delay is reset to [`FIRST_PAUSE`].
 const STEADY_AFTER: Duration = Duration::from_secs(30);
 /// The pause between two health checks.
 const HEALTH_PAUSE: Duration = Duration::from_millis(20);
 /// The time limit of a health check.
 const HEALTH_TIMEOUT: Duration = Duration::from_millis(500);
-/// The time after the drain timeout at which a server that does not stop is killed.
+/// How long a stopping server may take beyond its drain timeout before it is killed.
 const STOP_GRACE: Duration = Duration::from_secs(5);
 
-/// The order to the servers. It never goes back to an earlier variant.
+/// What the supervisor wants the servers to do. It only advances: `Run`, then `Stop`, then `Kill`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Order {
-    /// Run, and restart after an end.
+    /// Run, and restart after an exit.
     Run,
     /// Stop gracefully.
     Stop,
@@ -53,7 +53,7 @@ pub(crate) enum Order {
     Kill,
 }
 
-/// An event of the server with this index in the plan.
+/// An event of the server whose index in the plan is `node`.
 #[derive(Debug)]
 pub(crate) struct Event {
     pub(crate) node: usize,
@@ -62,9 +62,9 @@ pub(crate) struct Event {
 
 #[derive(Debug)]
 pub(crate) enum News {
-    /// The server responds to health checks with SERVING: it knows a leader and has caught up.
+    /// The server responds to health checks with SERVING: it has a leader and has caught up.
     Ready,
-    /// The server ended without an order, by itself or by a signal. It restarts after `pause`.
+    /// The server exited without being told to, by itself or by a signal. It restarts after `pause`.
     Ended { how: String, was_killed: bool, pause: Duration },
 }
 
@@ -85,15 +85,18 @@ pub(crate) async fn keep_running(
         let mut child = spawn(&plan)?;
         let started = Instant::now();
         let health = tokio::spawn(tell_when_ready(node, plan.clone(), events.clone()));
+
         let ended = tokio::select! {
             ended = child.wait() => Some(ended?),
             () = ordered_to_stop(&mut orders) => None,
         };
         health.abort();
+
         let Some(status) = ended else {
             let patience = Duration::from_millis(plan.settings.drain_timeout_ms) + STOP_GRACE;
             return stop(child, &mut orders, patience).await;
         };
+
         if started.elapsed() >= STEADY_AFTER {
             pause = FIRST_PAUSE;
         }
@@ -102,6 +105,7 @@ pub(crate) async fn keep_running(
         if events.send(Event { node, news }).await.is_err() {
             return Ok(()); // the supervisor is stopping
         }
+
         tokio::select! {
             () = sleep(pause) => {}
             () = ordered_to_stop(&mut orders) => return Ok(()),
@@ -113,7 +117,7 @@ pub(crate) async fn keep_running(
 fn spawn(plan: &NodePlan) -> io::Result<Child> {
     let log = OpenOptions::new().append(true).open(&plan.log_path)?;
     let mut command = Command::new(own_program(std::env::current_exe().ok()));
-    // The plan has those of the user's variables that apply.
+    // The settings that apply are already in the plan's flags. Remove the user's variables, so that no others take effect.
     for name in config::env_names() {
         command.env_remove(name);
     }
@@ -123,7 +127,7 @@ fn spawn(plan: &NodePlan) -> io::Result<Child> {
         .stdin(Stdio::null())
         .stdout(log.try_clone()?)
         .stderr(log)
-        // In a process group of its own it gets no SIGINT from Ctrl-C, and the supervisor stops it.
+        // In its own process group, the server does not get the SIGINT of Ctrl-C. The supervisor stops it instead.
         .process_group(0)
         .kill_on_drop(true)
         .spawn()
@@ -140,7 +144,7 @@ async fn tell_when_ready(node: usize, plan: NodePlan, events: mpsc::Sender<Event
     while !matches!(client.health(rpc_addr, "").await, Ok(true)) {
         sleep(HEALTH_PAUSE).await;
     }
-    // The supervisor may have stopped listening.
+    // The send fails if the supervisor is already stopping, which is harmless.
     let _closed = events.send(Event { node, news: News::Ready }).await;
 }
 
@@ -149,6 +153,7 @@ async fn ordered_to_stop(orders: &mut watch::Receiver<Order>) {
     let _closed = orders.wait_for(|order| *order >= Order::Stop).await;
 }
 
+/// Sends SIGTERM to the server, and kills it if it has not exited within `patience` or [`Order::Kill`] arrives.
 async fn stop(
     mut child: Child,
     orders: &mut watch::Receiver<Order>,
@@ -160,6 +165,7 @@ async fn stop(
             Err(error) => return Err(error.into()),
         }
     }
+
     tokio::select! {
         ended = timeout(patience, child.wait()) => {
             if let Ok(ended) = ended {
@@ -168,6 +174,7 @@ async fn stop(
         }
         _killed = orders.wait_for(|order| *order >= Order::Kill) => {}
     }
+
     child.kill().await
 }
 

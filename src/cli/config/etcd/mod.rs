@@ -1,11 +1,10 @@
-//! Reads the settings of a server from the flags of etcd.
+//! Translates etcd's flags, `ETCD_*` variables and config file into the settings of a mökv server.
 //!
 //! ```text
 //!   words, ETCD_* variables, file ──sources──> flags ──translate, tls, url──> settings
 //! ```
 //!
-//! `table` says what becomes of each flag. A flag for security is honoured or refused. Only in
-//! a directory of etcd is one without an effect a warning, because a refusal would interrupt the move.
+//! `table` lists how each flag is treated. A security flag either takes effect or is an error, never silently ignored. The exception is a data directory that comes from etcd: there a security flag without effect is only a warning, because an error would interrupt the migration.
 
 mod sources;
 mod table;
@@ -41,7 +40,7 @@ pub fn check(words: &[OsString], env: &[(OsString, OsString)], file: &[u8]) -> R
     plan(flags, env, |_| Ok(file.to_vec())).map(drop)
 }
 
-/// Returns the server that `flags`, the variables `env` and a config file describe.
+/// Translates `flags`, the variables `env` and any config file, which `read` loads, into a server's settings.
 pub(crate) fn plan(
     mut flags: Flags,
     env: &[(OsString, OsString)],
@@ -55,12 +54,15 @@ pub(crate) fn plan(
         })?;
         flags = flags.replaced_by_file(path, &yaml)?;
     }
+
+    // Some flags matter only at the first start. If the translation fails, retry it as for a restart, and keep the error in case this turns out to be a first start.
     let mut of_first_start = Vec::from_iter(flags.refused().map(|(_, fault)| fault));
     let mut plan = translate(&flags, env).or_else(|fault| {
         of_first_start.push(fault.clone());
         translate(&flags.for_restart(), env).map_err(|_| fault)
     })?;
     plan.config_file = config_file;
+
     let unenforced = std::mem::take(&mut plan.unenforced);
     waive(&mut plan, unenforced, is_from_etcd, "a flag for security protects nothing, as in etcd")?;
     waive(&mut plan, of_first_start, knows_members, "ignored after the first start")?;
@@ -75,7 +77,7 @@ pub(crate) fn plan(
     Ok(plan)
 }
 
-/// Turns `faults` into warnings if the data directory passes `test`. Otherwise returns the first.
+/// Turns `faults` into warnings if `test` accepts the data directory. Otherwise returns the first as an error.
 fn waive(
     plan: &mut Plan,
     faults: Vec<String>,
@@ -94,7 +96,7 @@ fn waive(
     Ok(())
 }
 
-/// Returns the server that `mokv etcd` would start with `words` and the variables `env`.
+/// Returns the settings with which `mokv etcd` would start, given the arguments `words` and the variables `env`.
 pub(crate) fn plan_of(words: &[OsString], env: &[(OsString, OsString)]) -> Result<Plan, String> {
     let flags = Flags::from_words(words)?.ok_or("`mokv etcd --help` lists the flags of etcd")?;
     plan(flags, env, crate::text::read)
@@ -130,9 +132,11 @@ pub(crate) fn help() -> String {
         }
         lines.iter().map(|line| format!(" {line}\n")).collect::<String>()
     };
+
     let rows = |rows: &[(&'static str, &str)]| {
         rows.iter().map(|(names, text)| format!("{}      {text}\n", wrapped(names))).collect()
     };
+
     let [mapped, security, refused]: [String; 3] =
         [table::MAPPED, table::SECURITY, table::REFUSED].map(rows);
     format!(

@@ -1,6 +1,6 @@
 //! Reads etcd's flags from the command line, the `ETCD_*` variables, or a file.
 //!
-//! As in etcd, a file replaces both other sources, and a flag conflicts with its variable.
+//! As in etcd, a config file replaces both other sources, and setting both a flag and its variable is a conflict.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -12,9 +12,9 @@ use crate::cli::input::environment::{is_service_link, similar};
 use crate::cli::input::values;
 use crate::cli::quoting::{quote, shown};
 
-/// The most edits between an unknown flag and the flag that is suggested for it.
+/// The maximum edit distance between an unknown flag and the flag that is suggested for it.
 const MAX_TYPO_EDITS: usize = 3;
-/// The durations that a file may give as a number of nanoseconds.
+/// The duration flags for which a plain number in a config file means nanoseconds.
 const NANOSECONDS: [&str; 6] = [
     "grpc-keepalive-interval",
     "grpc-keepalive-timeout",
@@ -23,7 +23,7 @@ const NANOSECONDS: [&str; 6] = [
     "warning-unary-request-duration",
     "warning-apply-duration",
 ];
-/// The flags with an effect whose value in a file is a number, in any notation of YAML.
+/// The supported flags whose value in a config file is a number, which may be written in any YAML notation.
 const NUMBERS: [&str; 9] = [
     "heartbeat-interval",
     "election-timeout",
@@ -36,13 +36,13 @@ const NUMBERS: [&str; 9] = [
     "quota-backend-bytes",
 ];
 
-/// The flags that are given.
+/// The etcd flags that were set, each with its value and its origin.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Flags {
     values: BTreeMap<&'static str, Given>,
-    /// The variables and keys that are no flags, and the flags that a file replaces.
+    /// For the "ignored" warning: unknown variables and keys, and flags that a config file has overridden.
     pub(super) unused: Vec<String>,
-    /// The errors about flags and keys for security that etcd ignores.
+    /// Error messages for security flags and keys that have no effect, as they have none in etcd.
     pub(super) unenforced: Vec<String>,
 }
 
@@ -59,12 +59,14 @@ impl Flags {
                 },
                 word => word,
             };
+
             let rest = word.strip_prefix("--").or(word.strip_prefix('-'));
             let rest = rest.ok_or_else(|| no_flag(word))?;
             let (name, value) = rest.split_once('=').map_or((rest, None), |it| (it.0, Some(it.1)));
             if matches!(name, "h" | "help") {
                 return Ok(None);
             }
+
             let flag = table::find(name).ok_or_else(|| unknown(name))?;
             let value = match value {
                 Some(value) => value,
@@ -84,11 +86,12 @@ impl Flags {
             let variable = variable.to_string_lossy();
             let Some(name) = variable.strip_prefix("ETCD_") else { continue };
             if name == "ROOT_PASSWORD" {
-                // The start script of some images enables access control with it.
+                // The start script of some container images enables access control with this variable. mökv does not.
                 self.unused.push(format!("{variable} (access control needs `mokv auth enable`)"));
                 continue;
             }
-            // Images state their version in ETCD_VERSION.
+
+            // Container images put their version in ETCD_VERSION, so it must not act as `--version`.
             let flag = table::find(&name.to_ascii_lowercase().replace('_', "-"));
             let Some(flag) = flag.filter(|flag| flag.name != "version") else {
                 if !is_service_link(&variable, &value.to_string_lossy()) {
@@ -96,12 +99,13 @@ impl Flags {
                 }
                 continue;
             };
+
             let value = value.to_str().ok_or_else(|| format!("{variable}: {}", not_utf8(value)))?;
             if let Some(earlier) =
                 self.set(flag, Given::new(value.to_owned(), variable.to_string()))?
                 && earlier.text != self.values[flag.name].text
             {
-                // A file replaces both values.
+                // A config file overrides both values, so the conflict then matters only for a flag that must not be ignored.
                 if !has_file || flag.is_binding(&self.values[flag.name].text) {
                     let other = earlier.origin;
                     return Err(format!("{other} and {variable} differ; remove one of them"));
@@ -112,11 +116,11 @@ impl Flags {
         Ok(())
     }
 
-    /// Returns the flags of a config file, which replace these. `path` is its name.
+    /// Returns the flags of the config file `yaml`, which replace those in `self`. `path` names the file in messages.
     pub(super) fn replaced_by_file(mut self, path: &str, yaml: &[u8]) -> Result<Flags, String> {
         let documents = yaml::documents(yaml).map_err(|problem| format!("{path}: {problem}"))?;
         let mut file = Flags { unused: std::mem::take(&mut self.unused), ..Flags::default() };
-        // etcd reads only the first document.
+        // etcd reads only the first YAML document. Later ones go into `self`, whose values are all reported as dropped below.
         for (number, document) in (1..).zip(&documents) {
             match number {
                 1 => file.add_section(&format!("{path}: "), None, document)?,
@@ -132,7 +136,7 @@ impl Flags {
         Ok(file)
     }
 
-    /// Notes a value that has no effect, unless its flag has the same.
+    /// Records that the value `dropped` has no effect, unless the effective value of the flag is the same.
     fn drop_value(&mut self, flag: Flag, dropped: &Given, remedy: &str) {
         if self.get(flag.name).is_some_and(|given| given.text == dropped.text) {
             return;
@@ -143,8 +147,7 @@ impl Flags {
         }
     }
 
-    /// Adds the keys of a file, or of a section whose flags begin with `prefix`. As in etcd, the case of
-    /// a key does not matter, and the last value of a repeated key counts.
+    /// Adds the keys of a config file, or of one of its sections, whose flag names begin with `prefix`. `at` prefixes the origin in messages. As in etcd, keys are case-insensitive, and the last value of a repeated key wins.
     fn add_section(
         &mut self,
         at: &str,
@@ -160,14 +163,16 @@ impl Flags {
                 "peer-transport-security" => Some("peer-"),
                 _ => None,
             };
+
             let is_off = matches!(value, Node::Scalar(it) if matches!(&*it.typed(), "false" | ""));
             let name = match (prefix.unwrap_or_default(), key) {
                 ("", "allowed-hostname") => "client-cert-allowed-hostname".to_owned(),
                 ("peer-", "allowed-cn" | "allowed-hostname") => format!("peer-cert-{key}"),
-                // etcd ignores a key that repeats the prefix. Its author wants the protection.
+                // etcd ignores a key that repeats the `peer-` prefix inside this section. Honour it, because its author clearly wanted the protection.
                 ("peer-", _) if key.starts_with("peer-") && !is_off => key.to_owned(),
                 (prefix, key) => format!("{prefix}{key}"),
             };
+
             match (section, table::find(&name), value) {
                 (_, _, Node::Scalar(Scalar { kind: Type::Null, .. })) => {}
                 (_, _, Node::List(items)) if items.is_empty() => {}
@@ -212,7 +217,7 @@ impl Flags {
         Ok(self.values.insert(flag.name, Given { text: text.to_owned(), origin }))
     }
 
-    /// Returns the flags without those that count only for the first start.
+    /// Returns the flags as they apply to a restart: without `initial-cluster`, and with the cluster state `existing`.
     pub(super) fn for_restart(&self) -> Flags {
         let mut flags = self.clone();
         flags.values.remove("initial-cluster");
@@ -249,18 +254,18 @@ impl Flags {
         self.get(name).map_or_default(|given| values::list(&given.text))
     }
 
-    /// Returns the text of an error about a flag, which names its source.
+    /// Formats an error about the flag `name`, prefixed with where the flag was set.
     pub(super) fn fault(&self, name: &str, problem: impl std::fmt::Display) -> String {
         format!("{}: {problem}", self.origin(name))
     }
 
-    /// Returns the place where a flag is given, or else its name.
+    /// Returns where the flag was set (option, variable or file key), or `--name` if it is not set.
     pub(super) fn origin(&self, name: &str) -> String {
         self.get(name).map_or_else(|| format!("--{name}"), |given| given.origin.clone())
     }
 }
 
-/// Returns a value of a file as the text of its flag.
+/// Converts a value of a config file to the text that the flag would have on the command line.
 fn text_of(flag: Flag, value: &Node) -> Result<String, String> {
     match flag.name {
         "data-dir" => value.check_directory("")?,

@@ -1,27 +1,27 @@
-//! Lists the flags of etcd 3.4 to 3.7, and what becomes of each. The help and docs/reference/etcd-flags.md
-//! come from these lists.
+//! Lists the flags of etcd 3.4 to 3.7, and how `mokv etcd` treats each. Its help and docs/reference/etcd-flags.md are generated from these lists.
 
-/// One flag, without its dashes.
+/// One flag of etcd. `name` has no leading dashes.
 #[derive(Clone, Copy)]
 pub(super) struct Flag {
     pub(super) name: &'static str,
-    /// The flag alone means true.
+    /// The flag is boolean, and means true without a value.
     pub(super) is_switch: bool,
     pub(super) effect: Effect,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Effect {
+    /// Translated into a mökv setting.
     Mapped,
-    /// Mapped. A flag that cannot take effect is an error, unless the directory comes from etcd.
+    /// Translated, and relevant to security. If such a flag cannot take effect, the start fails, unless the data directory comes from etcd.
     Security,
-    /// Named in a warning.
+    /// Has no effect, and is listed in a warning.
     Ignored,
-    /// An error with this remedy at the first start, and a warning later.
+    /// Not supported: an error at the first start, and a warning at later ones. The text says what to do instead.
     Refused(&'static str),
 }
 
-/// Rows of names and their meaning here. A name that ends with `?` is a switch.
+/// Rows of space-separated flag names, each with its meaning in mökv. A name that ends in `?` is a boolean flag.
 type Rows = &'static [(&'static str, &'static str)];
 
 pub(super) const MAPPED: Rows = &[
@@ -104,7 +104,7 @@ pub(super) const SECURITY: Rows = &[
     ("auth-token auth-token-ttl bcrypt-cost", "as for `mokv serve`"),
 ];
 
-/// The flags that replace `--initial-cluster`.
+/// etcd's discovery flags, which are its alternative to `--initial-cluster`.
 pub(super) const DISCOVERY: &str = "discovery discovery-srv discovery-endpoints discovery-token";
 
 pub(super) const REFUSED: Rows = &[
@@ -113,7 +113,7 @@ pub(super) const REFUSED: Rows = &[
     ("cors", "web pages of other origins are always refused; serve them through one proxy"),
 ];
 
-/// The flags without a meaning here. Each may also begin with `experimental-`.
+/// The flags that have no effect in mökv. Each may also have the prefix `experimental-`.
 pub(super) const IGNORED: &str = "\
     backend-batch-interval backend-batch-limit backend-bbolt-freelist-type \
     bootstrap-defrag-threshold-megabytes client-cert-file client-key-file \
@@ -137,7 +137,7 @@ pub(super) const IGNORED: &str = "\
     stop-grpc-service-on-defrag? strict-reconfig-check? txn-mode-write-with-shared-buffer? \
     unsafe-no-fsync? v2-deprecation";
 
-/// The defaults of etcd for the flags of security and the refused ones, other than `false` for a switch.
+/// etcd's defaults for the security flags and the unsupported flags. Boolean flags that are not listed default to `false`.
 const DEFAULTS: [(&str, &str); 9] = [
     ("auth-token", "simple"),
     ("auth-token-ttl", "300"),
@@ -151,18 +151,18 @@ const DEFAULTS: [(&str, &str); 9] = [
 ];
 
 impl Flag {
-    /// Returns whether this value must not be dropped: it asks for a protection.
+    /// Returns whether the value `text` asks for a security feature, and so must not be ignored silently.
     pub(super) fn is_binding(self, text: &str) -> bool {
         self.effect == Effect::Security && !self.is_default(text)
     }
 
-    /// Returns the remedy if this value asks for a feature that mökv lacks.
+    /// Returns what to do instead if the value `text` asks for a feature that mökv lacks.
     pub(super) fn remedy(self, text: &str) -> Option<&'static str> {
         let Effect::Refused(remedy) = self.effect else { return None };
         (!self.is_default(text) && !matches!(text, "false" | "off")).then_some(remedy)
     }
 
-    /// Recognises etcd's defaults, which start scripts export, and which ask for nothing.
+    /// Returns whether `text` is etcd's default. Start scripts often export the defaults, which do not ask for any feature.
     fn is_default(self, text: &str) -> bool {
         let default = DEFAULTS.iter().find(|it| it.0 == self.name).map(|it| it.1);
         text.is_empty() || Some(text) == default.or(self.is_switch.then_some("false"))
@@ -184,13 +184,13 @@ pub(super) fn flags() -> impl Iterator<Item = Flag> {
     })
 }
 
-/// Returns the flag with this name. Many had the prefix `experimental-` until etcd 3.6.
+/// Returns the flag with this name. Accepts the prefix `experimental-`, which many flags had until etcd 3.6.
 pub(super) fn find(name: &str) -> Option<Flag> {
     let name = name.trim_prefix("experimental-");
     flags().find(|flag| flag.name == name)
 }
 
-/// Returns the names of a row as they are typed.
+/// Returns the flag names of a row in their command-line form, `--name`.
 pub(super) fn dashed(names: &str) -> impl Iterator<Item = String> {
     names.split(' ').map(|name| format!("--{}", name.trim_end_matches('?')))
 }

@@ -1,4 +1,4 @@
-//! Translates the command lines that installers and tools write, and those that must be refused.
+//! Tests the translation of etcd's flags, with command lines that real installers and tools write, and with invalid ones.
 
 use super::*;
 use crate::server::{Address, ListenAddr, LogFormat, Network, Scheme, Services, Settings};
@@ -12,7 +12,7 @@ const KUBEADM: &str = "--advertise-client-urls=https://10.0.0.5:2379 --cert-file
     --peer-cert-file=/pki/peer.crt --peer-client-cert-auth=true --peer-key-file=/pki/peer.key \
     --peer-trusted-ca-file=/pki/ca.crt --snapshot-count=10000 --trusted-ca-file=/pki/ca.crt";
 
-/// Translates a line whose leading `NAME=value` words are variables. `f.yaml` has `yaml`.
+/// Translates a command line whose leading `NAME=value` words are environment variables. The config file `f.yaml` contains `yaml`.
 fn with_file(line: &str, yaml: &str) -> Result<Plan, String> {
     let mut words = line.split_whitespace().peekable();
     let variables =
@@ -466,7 +466,7 @@ fn an_error_names_the_flag_and_the_remedy() {
     }
 }
 
-/// Translates a line for a data directory with these empty files.
+/// Translates a command line for a data directory that contains these empty files.
 fn in_directory(files: &[&str], line: &str) -> Result<Plan, String> {
     let dir = tempfile::tempdir().expect("a directory");
     for path in files.iter().map(|file| dir.path().join(file)) {
@@ -521,7 +521,7 @@ fn a_flag_for_security_that_etcd_ignores_is_a_warning_only_in_its_directory() {
         let plan = in_directory(OF_ETCD, line).expect(line);
         assert!(plan.warnings.iter().any(|it| it.detail.ends_with(&fault)), "{line}");
     }
-    // With these, etcd trusts the CAs of the system.
+    // With these flags, etcd would trust the system's CAs.
     for line in [
         "--listen-client-urls https://127.0.0.1:1 --cert-file c --key-file k --client-cert-auth",
         &format!("{peers} --peer-auto-tls --peer-cert-file c --peer-key-file k"),

@@ -1,4 +1,4 @@
-//! Translates the TLS flags of one port.
+//! Translates etcd's TLS flags for the client port or the peer port into a `TlsConfig`.
 
 use super::sources::Flags;
 use crate::cli::config::layer::Given;
@@ -9,10 +9,10 @@ use crate::server::{NamedFile, PeerRule, TlsConfig};
 /// The longest lifetime of a self-signed certificate, in years.
 const MAX_YEARS: u16 = 1000;
 
-/// The flags of one port.
+/// The names of etcd's TLS flags for one port, client or peer.
 pub(super) struct Port {
     name: &'static str,
-    /// Begins the flags that both ports have.
+    /// The prefix of the flags that exist for both ports, such as `peer-` in `peer-cert-file`.
     prefix: &'static str,
     crl: &'static str,
     allowed_hosts: &'static str,
@@ -37,10 +37,11 @@ pub(super) const PEER: Port = Port {
 };
 
 impl Port {
-    /// Returns the TLS of this port if it has an `https` URL. Peers may have certificates before their
-    /// URLs change, which is the first step of etcd's procedure. The paths of a self-signed
-    /// certificate are relative to the data directory. `unenforced` gets the errors about flags that
-    /// have no effect in etcd either.
+    /// Returns the TLS configuration of this port, or `None` if it uses no TLS.
+    ///
+    /// A port uses TLS if it has an `https` URL. The peer port also does if it only has a certificate: etcd's procedure for enabling TLS adds the certificates first, and changes the URLs later.
+    ///
+    /// The paths of a self-signed certificate are relative to the data directory. Errors about flags that etcd would ignore too are appended to `unenforced`.
     pub(super) fn tls(
         &self,
         flags: &Flags,
@@ -55,6 +56,7 @@ impl Port {
         let first_on = |names: &[&str]| names.iter().find_map(|name| flags.on(name));
         let port = self.name;
         let protocols = protocols(flags)?;
+
         let is_prepared = self.name == PEER.name && first_on(&[&cert, &auto]).is_some();
         if !has_https && !is_prepared {
             if let Some(given) = first_on(&[&cert, &key, &ca, &auto]).or(first_on(&with_ca)) {
@@ -66,6 +68,7 @@ impl Port {
             }
             return Ok(None);
         }
+
         let needs = |given: Option<&Given>, name: &str| match given {
             Some(Given { origin, .. }) if flags.on(name).is_none() => {
                 Err(format!("{origin} needs --{name}; give that, too"))
@@ -74,20 +77,23 @@ impl Port {
         };
         needs(flags.on(&cert), &key)?;
         needs(flags.on(&key), &cert)?;
+
         let mut tls = TlsConfig { hosts, ..protocols };
         let peer_ca = flags.on(&ca).filter(|_| self.name == PEER.name);
         match needs(first_on(&with_ca), &ca).and(needs(peer_ca, &cert)) {
-            // An etcd that signs its own certificate drops the port's other flags.
+            // With a self-signed certificate, etcd ignores the port's other TLS flags, so this is not an error there.
             Err(fault) if flags.on(&cert).is_none() && flags.on(&auto).is_some() => {
                 unenforced.push(fault);
             }
             complete => tls = complete.and_then(|()| self.with_files(flags, tls))?,
         }
+
         if self.name == PEER.name {
             needs(flags.on(&cert), &ca)?;
             needs(flags.on("peer-client-cert-file"), "peer-client-key-file")?;
             needs(flags.on("peer-client-key-file"), "peer-client-cert-file")?;
         }
+
         if !tls.cert.is_given() {
             if flags.on(&auto).is_none() {
                 return Err(format!(
@@ -99,7 +105,7 @@ impl Port {
         Ok(Some(tls))
     }
 
-    /// Adds the files of this port, and its rules for the other end.
+    /// Adds this port's certificate files, and its rules for verifying the remote end, to `tls`.
     fn with_files(&self, flags: &Flags, tls: TlsConfig) -> Result<TlsConfig, String> {
         let own = |name| file(flags, &format!("{}{name}", self.prefix));
         let mut tls = TlsConfig {
@@ -111,6 +117,7 @@ impl Port {
             names_users: flags.on("client-cert-auth").is_some(),
             ..tls
         };
+
         if self.name == PEER.name {
             tls.dial_cert = file(flags, "peer-client-cert-file")?;
             tls.dial_key = file(flags, "peer-client-key-file")?;
@@ -122,7 +129,7 @@ impl Port {
         Ok(tls)
     }
 
-    /// Sets the files of a self-signed certificate: at etcd's paths, and in `auto-tls`.
+    /// Points `tls` at a self-signed certificate: the pair in `auto-tls/` if it exists, or else the one at etcd's paths in `fixtures/`.
     fn sign_itself(&self, tls: &mut TlsConfig, flag: String, years: u16) {
         let port = self.name;
         tls.self_signed_years = Some(years);
@@ -141,7 +148,7 @@ fn file(flags: &Flags, name: &str) -> Result<NamedFile, String> {
     Ok(NamedFile { flag: flags.origin(name), path: path.unwrap_or_default() })
 }
 
-/// Returns the versions and cipher suites, which both ports share.
+/// Returns a configuration with only the TLS versions and cipher suites, which both ports share.
 fn protocols(flags: &Flags) -> Result<TlsConfig, String> {
     let is = |name, version| match flags.get(name).map(|given| &*given.text) {
         None => Ok(false),

@@ -20,9 +20,9 @@ use crate::server::{
 
 const CLIENT_PORT: u16 = 2379;
 const PEER_PORT: u16 = 2380;
-/// The default of `--quota-backend-bytes`. It bounds only the history.
+/// etcd's default for `--quota-backend-bytes`. If the flag is not set, this limits only the history, not the live keys.
 const QUOTA_BYTES: usize = 2 << 30;
-/// The value with which sample files say that the member is alone, whatever its name.
+/// The `--initial-cluster` of etcd's sample config files. It means a single-member cluster, whatever the member's name.
 const DEFAULT_CLUSTER: &str = "default=http://localhost:2380";
 
 const STATE: &str = "initial-cluster-state";
@@ -41,31 +41,31 @@ const FLAG_NAMES: FlagNames = FlagNames {
     to_require_tls: "change --listen-peer-urls to https",
 };
 
-/// A server to run.
+/// The result of translating etcd's flags: the server's settings, and what to warn about.
 #[derive(Debug)]
 pub(crate) struct Plan {
     pub(crate) settings: Settings,
     pub(crate) warnings: Vec<Check>,
-    /// `stdout` or a file. Otherwise the log goes to stderr.
+    /// The log destination: `stdout` or a file name. `None` means stderr.
     pub(crate) log_output: Option<String>,
-    /// The file that has replaced the flags.
+    /// The config file, if one has replaced the flags and variables.
     pub(crate) config_file: Option<String>,
-    /// The flags, variables and values without an effect.
+    /// The flags, variables and values that have no effect, for a warning.
     pub(crate) ignored: Vec<String>,
-    /// The errors about flags for security without an effect. etcd starts with these.
+    /// Error messages for security flags that have no effect. etcd would start despite them.
     pub(super) unenforced: Vec<String>,
 }
 
 struct Translation<'a> {
     flags: &'a Flags,
-    /// The settings that the flags decide. The `MOKV_*` variables may change the others.
+    /// The settings that come from etcd's flags. `MOKV_*` variables may change only the other settings.
     layer: Layer,
     network: Network,
     ignored: Vec<String>,
     unenforced: Vec<String>,
 }
 
-/// Returns the server that `flags` describe. `env` has the `MOKV_*` variables.
+/// Translates `flags` into a server's settings. `env` supplies the `MOKV_*` variables.
 pub(super) fn translate(flags: &Flags, env: &[(OsString, OsString)]) -> Result<Plan, String> {
     let network = Network { tunnels_gossip: true, ..Network::default() };
     let mut ignored = flags.unused.clone();
@@ -73,20 +73,24 @@ pub(super) fn translate(flags: &Flags, env: &[(OsString, OsString)]) -> Result<P
     let meaningless = flags.iter().filter(|(flag, _)| flag.effect == Effect::Ignored);
     ignored.extend(meaningless.map(|(_, given)| given.origin.clone()));
     let mut it = Translation { flags, layer: Layer::new(), network, ignored, unenforced };
+
     let name = flags.get("name").map_or("default", |given| &given.text);
     it.layer.insert("node-name", Given::new(node_name(name), flags.origin("name")));
+
     let same = SETTINGS.iter().filter(|setting| setting.has(Tag::Etcd));
     for (setting, given) in same.filter_map(|it| Some((it.name, flags.get(it.name)?))) {
         match (setting, given.text.parse::<u64>()) {
-            // etcd takes its default in place of these.
+            // etcd uses its default instead of these values.
             ("auth-token-ttl" | "max-txn-ops" | "max-request-bytes", Ok(0))
             | ("bcrypt-cost", Ok(..4 | 32..)) => it.ignored.push(given.origin.clone()),
             _ => drop(it.layer.insert(setting, given.clone())),
         }
     }
+
     it.check_quotes()?;
     it.clients()?;
     let listed = it.peers(name)?;
+
     let defaults = Settings {
         data_dir: format!("{name}.etcd").into(),
         etcd_wal_dir: flags.get("wal-dir").map(|given| given.text.clone().into()),
@@ -113,11 +117,15 @@ pub(super) fn translate(flags: &Flags, env: &[(OsString, OsString)]) -> Result<P
         },
         ..Settings::default()
     };
+
     it.times()?;
     let log_output = it.logging()?;
+
     let variable = |name: &str| env.iter().find(|it| it.0 == name).map(|it| it.1.clone());
     let Resolved { mut settings, warnings, .. } =
         resolve_for_etcd(defaults, it.layer, &variable).map_err(|it| it.to_string())?;
+
+    // The paths of self-signed certificates are relative to the data directory, which is only known now.
     let sides = [&mut settings.network.client_tls, &mut settings.network.peer_tls];
     for tls in sides.into_iter().flatten().filter(|tls| tls.self_signed_years.is_some()) {
         let own = [&mut tls.cert.path, &mut tls.key.path];
@@ -125,12 +133,13 @@ pub(super) fn translate(flags: &Flags, env: &[(OsString, OsString)]) -> Result<P
             *path = settings.data_dir.join(&*path);
         }
     }
+
     let Translation { ignored, unenforced, .. } = it;
     Ok(Plan { settings, warnings, log_output, config_file: None, ignored, unenforced })
 }
 
 impl Translation<'_> {
-    /// Refuses quotes in the paths that no setting parses, and in which a wrong name causes no error.
+    /// Rejects stray quotes in `wal-dir` and `log-outputs`. No setting validates these paths, and a wrong name would otherwise go unnoticed.
     fn check_quotes(&self) -> Result<(), String> {
         let wal_dir = self.flags.get("wal-dir").map(|given| given.text.clone());
         let log = self.flags.list("log-outputs").into_iter().next();
@@ -142,12 +151,12 @@ impl Translation<'_> {
         Ok(())
     }
 
-    /// Gives a setting a value. An error about it names `flag`.
+    /// Sets `setting` to `text`. An error in the value will name `flag` as its origin.
     fn set(&mut self, setting: &'static str, flag: &str, text: impl ToString) {
         self.layer.insert(setting, Given::new(text.to_string(), self.flags.origin(flag)));
     }
 
-    /// Returns the addresses of the URLs of a flag. One with both schemes takes either.
+    /// Returns the listen addresses for the `urls` of the flag `name`. An address that appears with both `http` and `https` accepts either.
     fn listeners(&self, name: &str, urls: &[Url]) -> Result<Vec<(ListenAddr, Scheme)>, String> {
         let mut listeners: Vec<(ListenAddr, Scheme)> = Vec::new();
         for url in urls {
@@ -168,7 +177,7 @@ impl Translation<'_> {
         Ok(listeners)
     }
 
-    /// Sets the listeners for clients and scrapers, their TLS, and the URLs by which they are reached.
+    /// Sets the listeners for clients and metrics, their TLS, and the advertised client URLs.
     fn clients(&mut self) -> Result<(), String> {
         let flags = self.flags;
         let grpc = Url::list_or(flags, "listen-client-urls", CLIENT_PORT)?;
@@ -186,27 +195,29 @@ impl Translation<'_> {
                     .push((addr, Services { scheme, grpc, gateway, metrics: true }));
             }
         }
+
         let advertised = Url::list(flags, "advertise-client-urls")?;
         let urls = if advertised.is_empty() { &grpc } else { &advertised };
-        // An address has no scheme, so clients take that of any listener with TLS.
+        // The advertised address has no scheme, and clients use TLS if any gRPC listener does. So prefer a URL with that scheme.
         let is_https = grpc.iter().any(|url| url.is_https);
         let best =
             Url::best(urls.iter().filter(|url| url.is_https == is_https)).unwrap_or(&urls[0]);
         self.set("advertise-rpc-addr", "advertise-client-urls", best.to_dial());
         self.network.client_urls = with_first(best, urls);
+
         let has_https = self.network.clients.iter().any(|(_, it)| it.scheme != Scheme::Plaintext);
         let hosts = hosts([&grpc[..], &http, &metrics, &advertised].concat());
         self.network.client_tls = tls::CLIENT.tls(flags, has_https, hosts, &mut self.unenforced)?;
         Ok(())
     }
 
-    /// Sets the listeners for peers, their TLS, and the addresses of all members. Returns the names
-    /// and URLs of the others.
+    /// Sets the peer listeners, their TLS, this member's peer address and the seeds. Returns the names and peer URLs of the other members in `--initial-cluster`.
     fn peers(&mut self, name: &str) -> Result<Vec<(String, Vec<String>)>, String> {
         const ADVERTISE: &str = "initial-advertise-peer-urls";
         let flags = self.flags;
         let listening = Url::list_or(flags, "listen-peer-urls", PEER_PORT)?;
         let advertised = Url::list(flags, ADVERTISE)?;
+
         let mut members = members(flags)?;
         let listed = match members.iter().position(|(member, _)| member == name) {
             Some(at) => members.remove(at).1,
@@ -217,9 +228,11 @@ impl Translation<'_> {
                 return Err(flags.fault("initial-cluster", problem));
             }
         };
+
         let others = members.iter().flat_map(|(_, urls)| urls.clone()).collect::<Vec<_>>();
         let all = [&listening[..], &advertised, &listed, &others].concat();
         self.listen_to_peers(&listening, &all)?;
+
         let (flag, own) = match (Url::best(&listed), Url::best(&advertised)) {
             (Some(url), None) => ("initial-cluster", url.clone()),
             (Some(url), _) if advertised.contains(url) => ("initial-cluster", url.clone()),
@@ -231,18 +244,21 @@ impl Translation<'_> {
             (_, Some(url)) => (ADVERTISE, url.clone()),
             (None, None) => ("listen-peer-urls", Url::best(&listening).unwrap_or(&all[0]).clone()),
         };
+
         self.network.has_implied_peer_urls = advertised.is_empty() && listed.is_empty();
-        // No other member dials a member that is alone.
+        // Port 0 is not a valid peer address. For a single member, which no peer dials, the default port can stand in.
         let port = if own.port == 0 && members.is_empty() { PEER_PORT } else { own.port };
         self.set("bind-addr", flag, Url { port, ..own.clone() }.to_peer_addr());
+
         let urls = [&advertised, &listed, &listening].into_iter().find(|urls| urls.contains(&own));
         self.network.peer_urls = with_first(&own, urls.unwrap_or(&all));
         if !members.is_empty()
             && !listed.iter().any(|url| urls.is_some_and(|urls| urls.contains(url)))
         {
-            // The others have reserved this member's seat under that URL.
+            // The other members have reserved this member's entry under its URL in `--initial-cluster`, so advertise that URL too.
             self.network.peer_urls.extend(Url::best(&listed).map(Url::to_string));
         }
+
         let seeds = members.iter().filter_map(|(_, urls)| Url::best(urls)).map(Url::to_peer_addr);
         self.set("start-join-addrs", "initial-cluster", seeds.collect::<Vec<_>>().join(","));
         self.bootstrap(members.len() + 1)?;
@@ -261,8 +277,9 @@ impl Translation<'_> {
                 format!("{} and {url} differ in their scheme; give --peer-cert-file", all[0]);
             return Err(self.flags.fault(LISTEN, problem));
         }
+
         self.network.peers = self.listeners(LISTEN, listening)?;
-        // Members whose URLs are https already reach this one with TLS.
+        // With a certificate, `http` listeners accept TLS too: members that have already switched to https dial this one with TLS.
         for (_, scheme) in
             self.network.peers.iter_mut().filter(|it| tls.is_some() && it.1 != Scheme::Tls)
         {
@@ -273,7 +290,7 @@ impl Translation<'_> {
     }
 
     fn bootstrap(&mut self, members: usize) -> Result<(), String> {
-        // The members of a discovered cluster have no list, and none may found a cluster alone.
+        // A cluster that was created by discovery has no `--initial-cluster`. Its members look like single members, but none may bootstrap a cluster alone.
         let is_discovered =
             self.flags.refused().any(|(flag, _)| DISCOVERY.split(' ').any(|it| it == flag.name));
         let is_new = initial_state(self.flags)? != Some(InitialState::Existing) && !is_discovered;
@@ -297,7 +314,7 @@ impl Translation<'_> {
             }
         }
 
-        // For these, etcd takes 0 or less for off, and not for its default.
+        // For these flags, etcd treats zero or a negative value as "off" rather than as "use the default".
         for name in ["grpc-keepalive-interval", "grpc-keepalive-timeout"] {
             let Some(given) = self.flags.get(name) else { continue };
             let is_negative = given.text.starts_with('-');
@@ -316,6 +333,7 @@ impl Translation<'_> {
             Some(level) => self.set("log-level", "log-level", level),
             None => {}
         }
+
         match flags.get("log-format").map(|given| &*given.text) {
             Some("console") => self.set("log-format", "log-format", LogFormat::Text),
             Some("json") => self.set("log-format", "log-format", LogFormat::Json),
@@ -326,6 +344,7 @@ impl Translation<'_> {
             }
             None => {}
         }
+
         let mut outputs = flags.list("log-outputs").into_iter();
         let first = outputs.next();
         let origin = flags.origin("log-outputs");
@@ -335,7 +354,7 @@ impl Translation<'_> {
     }
 }
 
-/// Parses `--initial-cluster-state`. Returns `None` if it is missing although the members are listed.
+/// Parses `--initial-cluster-state`. If the flag is missing, returns `Omitted` without `--initial-cluster`, and `None` with it.
 fn initial_state(flags: &Flags) -> Result<Option<InitialState>, String> {
     match flags.get(STATE).map(|given| &*given.text) {
         None => Ok(members(flags)?.is_empty().then_some(InitialState::Omitted)),
@@ -345,7 +364,7 @@ fn initial_state(flags: &Flags) -> Result<Option<InitialState>, String> {
     }
 }
 
-/// Returns the time of a flag, unless that is zero. A number without a unit gets `unit`.
+/// Returns a duration flag in milliseconds, or `None` if it is missing or zero. A plain number is read in `unit`.
 fn milliseconds(flags: &Flags, name: &str, unit: &str) -> Result<Option<u64>, String> {
     let Some(Given { text, .. }) = flags.get(name) else { return Ok(None) };
     if text.trim_end_matches(char::is_alphabetic) == "0"
@@ -375,7 +394,7 @@ fn retention(flags: &Flags) -> Result<HistoryPolicy, String> {
     let (ms, revisions) = match (text("auto-compaction-mode"), text(RETENTION).map(str::parse)) {
         (None | Some("periodic"), _) => (milliseconds(flags, RETENTION, "h")?, None),
         (Some("revision"), Some(Ok(revisions @ 1..))) => (None, Some(revisions)),
-        // etcd counts the nanoseconds of a time as revisions.
+        // In revision mode, etcd parses a duration and uses its nanoseconds as the number of revisions.
         (Some("revision"), _) => {
             (None, milliseconds(flags, RETENTION, "h")?.map(|ms| ms.saturating_mul(1_000_000)))
         }
@@ -386,8 +405,9 @@ fn retention(flags: &Flags) -> Result<HistoryPolicy, String> {
             ));
         }
     };
+
     let spare_bytes = match text("quota-backend-bytes") {
-        // A negative quota is none.
+        // A negative quota means no limit.
         Some(quota) if quota.starts_with('-') => usize::MAX,
         _ => given_quota(flags)?.unwrap_or(QUOTA_BYTES),
     };
@@ -401,6 +421,7 @@ fn members(flags: &Flags) -> Result<Vec<(String, Vec<Url>)>, String> {
     if flags.get(NAME).is_some_and(|given| given.text == DEFAULT_CLUSTER) {
         return Ok(members);
     }
+
     let items = flags.list(NAME);
     if items.len() > MAX_URLS {
         return Err(flags.fault(NAME, format!("give at most {MAX_URLS} URLs")));
@@ -426,8 +447,7 @@ fn may_be_same(a: &Url, b: &Url) -> bool {
     !a.is_unix && !b.is_unix && a.port == b.port && a.ip().zip(b.ip()).is_none_or(|(a, b)| a == b)
 }
 
-/// Returns whether two listeners would get the same connections. Their sockets may share a port,
-/// so the kernel would not refuse that.
+/// Returns whether two listeners would receive the same connections. This must be checked here: the sockets allow port sharing, so binding both would succeed.
 fn overlap(a: &ListenAddr, b: &ListenAddr) -> bool {
     let (ListenAddr::At(Address::Ip(a)), ListenAddr::At(Address::Ip(b))) = (a, b) else {
         return a == b;
@@ -436,7 +456,7 @@ fn overlap(a: &ListenAddr, b: &ListenAddr) -> bool {
     a.port() == b.port() && a.port() != 0 && share_an_address
 }
 
-/// Returns `first` and the other URLs, as text.
+/// Returns `urls` as text, with `first` at the front.
 fn with_first(first: &Url, urls: &[Url]) -> Vec<String> {
     [first].into_iter().chain(urls.iter().filter(|url| *url != first)).map(Url::to_string).collect()
 }
@@ -448,7 +468,7 @@ fn hosts(urls: Vec<Url>) -> Vec<String> {
     hosts.into_iter().collect()
 }
 
-/// Returns a valid node name. Names that differ stay different.
+/// Converts an etcd member name into a valid node name. A name that must be changed gets a checksum suffix, so that different names stay different.
 fn node_name(name: &str) -> String {
     let valid = name.replace(|c: char| c.is_whitespace() || c.is_control(), "-");
     if valid == name && name.len() <= MAX_NODE_NAME_BYTES {

@@ -1,4 +1,4 @@
-//! Parses the URLs in etcd's flags, and chooses one where a server has a single address.
+//! Parses the URLs in etcd's flags. etcd accepts lists of URLs where mökv needs a single address, so this module also picks the best one.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -7,7 +7,7 @@ use super::sources::Flags;
 use crate::cli::quoting::quote;
 use crate::server::{Address, Scheme};
 
-/// The most URLs of one flag.
+/// The maximum number of URLs in one flag.
 pub(super) const MAX_URLS: usize = 128;
 
 /// `http://host:port`, `unix://path`, or the same with TLS.
@@ -15,7 +15,7 @@ pub(super) const MAX_URLS: usize = 128;
 pub(super) struct Url {
     pub(super) is_https: bool,
     pub(super) is_unix: bool,
-    /// Without the brackets of an IPv6 address. For a Unix socket, its file.
+    /// The host, without the brackets of an IPv6 address. For a Unix socket, its path.
     pub(super) host: String,
     pub(super) port: u16,
 }
@@ -33,6 +33,7 @@ impl Url {
                 port: 0,
             });
         }
+
         let parse = || {
             let (scheme, rest) = text.split_once("://")?;
             let is_https = scheme.eq_ignore_ascii_case("https");
@@ -64,13 +65,13 @@ impl Url {
         Ok(if urls.is_empty() { vec![default] } else { urls })
     }
 
-    /// Returns the first URL that other machines can reach, or else the first with a port.
+    /// Returns the first URL that other machines can reach. Falls back to a loopback URL, and then to a Unix socket.
     pub(super) fn best<'a>(urls: impl IntoIterator<Item = &'a Url>) -> Option<&'a Url> {
         urls.into_iter()
             .min_by_key(|url| (url.is_unix, url.ip().is_some_and(|ip| ip.is_loopback())))
     }
 
-    /// Returns the address of the host, unless that needs a lookup. Like Go, this prefers IPv4.
+    /// Returns the host's IP address, or `None` if that needs a DNS lookup. As in Go, `localhost` means 127.0.0.1.
     pub(super) fn ip(&self) -> Option<IpAddr> {
         let is_localhost = self.host.eq_ignore_ascii_case("localhost");
         let ip =
@@ -92,7 +93,7 @@ impl Url {
         if self.is_https { Scheme::Tls } else { Scheme::Plaintext }
     }
 
-    /// Returns the address to dial. To dial an unspecified address is to dial this machine.
+    /// Returns the address to dial. An unspecified address such as 0.0.0.0 becomes 127.0.0.1.
     pub(super) fn to_dial(&self) -> String {
         match self.host.parse::<IpAddr>() {
             _ if self.is_unix => format!("unix://{}", self.host),
@@ -102,7 +103,7 @@ impl Url {
         }
     }
 
-    /// Returns the `host:port` of a peer. `localhost` may have two addresses, and a peer has one.
+    /// Returns the URL as a peer's `host:port`. `localhost` becomes 127.0.0.1, because it may resolve to two addresses and a peer must have exactly one.
     pub(super) fn to_peer_addr(&self) -> String {
         let host = self.ip().map_or_else(|| self.host.clone(), |ip| ip.to_string());
         Url { host, ..self.clone() }.to_dial()
