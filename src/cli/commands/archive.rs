@@ -1,7 +1,6 @@
-//! Keeps and inspects a continuous archive: `mokv archive run`, `status`, `verify`, `log` and `prune`.
+//! Runs and inspects a continuous archive: `mokv archive run`, `status`, `verify`, `log` and `prune`.
 //!
-//! A closed pipe is no failure, so a finding about the archive takes precedence over an error of the output.
-//! Otherwise `verify | head` would exit with 0 for a damaged archive.
+//! A closed pipe on stdout counts as success. So these commands return a problem in the archive in preference to an output error. Otherwise `verify | head` would exit with 0 for a corrupt archive.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -25,13 +24,13 @@ use crate::cli::output::{Format, Printer, escape, print_with};
 use crate::cli::quoting::quote;
 use crate::duration;
 
-/// The most deletes of one revision that get a line each.
+/// If one revision deletes more keys than this, `archive log` prints one summary line instead of a line for each key.
 const MAX_LISTED_DELETES: usize = 10;
-/// The most bytes of a value in a line.
+/// `archive log` truncates each value to this many bytes in its plain output.
 const SHOWN_VALUE_BYTES: usize = 100;
 
 const NO_BASE: &str = "the archive has no base yet";
-/// The state of revisions whose restore must cross a seam.
+/// The state that `archive status` prints for revisions that can be restored only by replaying the log across a reconnect of the archiver.
 const SEAM: &str = "seam";
 
 const RUN_HELP: &str = "\
@@ -181,7 +180,7 @@ fn status(args: &StatusArgs) -> Result<(), CliError> {
         let loss =
             archive.failed(format!("{loss}; run `{}`", archive.location.advice("archive verify")));
 
-        // An outlived timeline stays indefinitely, and must not fail the check of the present one.
+        // A lost object fails the command only in a timeline that has not expired, and only without `--max-age`. An expired timeline stays until the operator deletes it, and must not keep failing the check of the current one.
         if args.max_age.is_none() && !outlived.contains_key(&catalog.timeline.number) {
             return Err(loss);
         }
@@ -195,6 +194,7 @@ fn status(args: &StatusArgs) -> Result<(), CliError> {
     printed
 }
 
+/// Fails if the newest restorable time in the archive is older than `max_age`, or lies in the future.
 fn check_age(archive: &Archive, reader: &Reader, max_age: Duration) -> Result<(), CliError> {
     let (timeline, time_ms, age_ms) = reader.age().ok_or_else(|| archive.failed(NO_BASE))?;
     let problem = match age_ms {
@@ -210,7 +210,7 @@ fn check_age(archive: &Archive, reader: &Reader, max_age: Duration) -> Result<()
     )))
 }
 
-/// Returns the timelines of `listed` that await the operator, by number. `all` has the ends of the others.
+/// Returns the timelines of `listed` that have expired and that only the operator can delete, by number. Expiry depends on the other timelines too, so `all` must contain at least the end of every timeline.
 fn find_outlived(listed: &Reader, all: &Reader) -> BTreeMap<u32, Outlived> {
     let found = listed.catalogs.iter().filter_map(|whole| Outlived::of(whole, &all.catalogs));
 
@@ -223,14 +223,18 @@ fn warn_of_outlived<'a>(archive: &Archive, all: impl Iterator<Item = &'a Outlive
     }
 }
 
-/// Returns the spans of a timeline and the revisions between them, each with its state and its two ends.
+/// Divides a timeline into the rows of `archive status`, each with its state and its first and last revision. Each restorable span is followed by the revisions that lie behind a reconnect point, and then by the hole before the next span. Empty ranges are left out.
 fn stretches(catalog: &Catalog) -> Vec<(&'static str, Mark, Mark)> {
     let mut all = Vec::new();
     for (at, span) in catalog.spans.iter().enumerate() {
         all.push(("restorable", span.first, span.last));
+
+        // The gap after this span ends before the next span or, after the last one, at the end of the log that no base backup reaches.
         let next = catalog.spans.get(at + 1).map(|it| it.first);
         let end = next.map(|it| Mark { revision: it.revision.saturating_sub(1), ..it });
         let Some(end) = end.or(catalog.stranded()) else { break };
+
+        // The start of the gap may be restorable by replaying across a reconnect point.
         let crossed = catalog.crossing(span.last.revision + 1).map_or(span.last, |it| it.last);
         let crossed = std::cmp::min_by_key(end, crossed, |it| it.revision);
         for (state, before, last) in [(SEAM, span.last, crossed), ("hole", crossed, end)] {
@@ -263,6 +267,7 @@ fn print_status(
             let [number, first, last] = [number.into(), first, last].map(|it| it.to_string());
             rows.push([number, state.to_owned(), first, last, show_time(from), show_time(to)]);
         }
+
         let is_outlived = outlived.contains_key(&number);
         timelines.push(json!({
             "timeline": number, "cluster": format!("{:016x}", catalog.cluster()), "spans": spans,
@@ -273,9 +278,11 @@ fn print_status(
             "prune_command": is_outlived.then(|| messages::removal(&archive.location, number).to_string()),
         }));
     }
+
     let mut printer = Printer::stdout();
     let header = ["TIMELINE", "STATE", "FIRST", "LAST", "FROM", "TO"];
     printer.rows(format, &header, rows.into_iter(), &json!({"timelines": timelines}))?;
+
     for catalog in catalogs.iter().filter(|_| format == Format::Table) {
         let number = catalog.timeline.number;
         let cluster = catalog.cluster();
@@ -349,7 +356,7 @@ fn verify(archive: &Archive) -> Result<(), CliError> {
         }
         catalog.verify(&ThisMachine, &mut verified).map_err(|error| archive.failed(error))?;
 
-        // No archiver will store the base that the log of an outlived timeline still awaits.
+        // A log without a base backup counts as a loss, unless its timeline has expired. No archiver will ever store that base backup, so the error could not be fixed.
         if let Some(end) = catalog.stranded()
             && !is_outlived
         {
@@ -357,6 +364,7 @@ fn verify(archive: &Archive) -> Result<(), CliError> {
             verified.losses.push(Error::Missing(base));
         }
 
+        // Test each range behind a reconnect point by assembling the state at its last revision.
         for (_, _, last) in stretches(catalog).into_iter().filter(|it| it.0 == SEAM) {
             let at = Some(Moment::Revision(last.revision));
             if let Err(why) = catalog.locate(at).and_then(|it| catalog.backup(&it, &ThisMachine)) {
@@ -377,7 +385,7 @@ fn verify(archive: &Archive) -> Result<(), CliError> {
 }
 
 impl LogArgs {
-    /// Refuses the options that select no change, since an empty list would say that none was made.
+    /// Rejects options that cannot be served, such as an empty key or a reversed range. These would print an empty list, which wrongly suggests that nothing changed.
     fn check(&self) -> Result<(), CliError> {
         let is_reversed = match (self.since, self.until) {
             (Some(Moment::Revision(since)), Some(Moment::Revision(until)))
@@ -396,7 +404,7 @@ impl LogArgs {
         Err(CliError::Usage(why.to_owned()))
     }
 
-    /// Returns true if `part` is a hole that may have wanted changes. Its time is that of its discovery.
+    /// Returns whether `part` is a hole in the log that may hide changes between `--since` and `--until`. The times of a hole say when the archiver discovered it, not when the missing changes happened.
     fn misses(&self, part: &Part) -> bool {
         let extent = part.segment.head.extent;
         let is_before = matches!(self.since, Some(Moment::Time(since)) if extent.to_ms < since);
@@ -413,11 +421,14 @@ fn log(args: &LogArgs) -> Result<(), CliError> {
     let archive = Archive::open(&args.url)?;
     let listing = archive.list(args.timeline, args.since)?;
     let catalog = listing.choose(args.until)?;
+
     for (flag, moment) in [("since", args.since), ("until", args.until)] {
         if let Some(Moment::Time(time_ms)) = moment {
             note!("{flag} {}", show_time(time_ms));
         }
     }
+
+    // Find the revision at which to start reading. For a time, that is the last revision before it.
     let first = match args.since {
         Some(Moment::Revision(revision)) => revision,
         Some(Moment::Time(time_ms)) => {
@@ -426,6 +437,7 @@ fn log(args: &LogArgs) -> Result<(), CliError> {
         }
         None => 0,
     };
+
     let mut printer = Printer::stdout();
     let mut loss = None;
     let (oldest, last) = catalog.revisions();
@@ -448,16 +460,18 @@ fn log(args: &LogArgs) -> Result<(), CliError> {
             Err((_, error)) => return Err(archive.failed(error)),
         }
     }
+
     printer.finish()?;
     loss.map_or(Ok(()), |loss| Err(archive.failed(format!("the list is incomplete: {loss}"))))
 }
 
-/// Prints the wanted changes. Returns false once `--until` is passed.
+/// Prints the changes in one part of the log that match the key and the range of `args`. Returns false once `--until` is reached, so that the caller stops reading.
 fn print_part(
     printer: &mut Printer<impl Write>,
     args: &LogArgs,
     Part { segment, first, changes, .. }: Part,
 ) -> Result<bool, CliError> {
+    // Orders a change relative to `--since` or `--until`. A missing bound compares as equal, so it excludes nothing.
     let compare = |revision: u64, time_ms: u64, moment: Option<Moment>| {
         moment.map_or(std::cmp::Ordering::Equal, |moment| match moment {
             Moment::Revision(other) => revision.cmp(&other),
@@ -470,6 +484,7 @@ fn print_part(
         Some(key) => event.key == key.as_bytes(),
         None => true,
     };
+
     for (revision, change) in (first..).zip(changes) {
         if compare(revision, change.time_ms, args.until).is_gt() {
             return Ok(false);
@@ -479,9 +494,12 @@ fn print_part(
             print_change(printer, change, events, args.output == Some(Format::Json))?;
         }
     }
+
+    // Continue if the next revision is within `--until`. Its time is not known yet, so 0 stands in for it.
     Ok(compare(last + 1, 0, args.until).is_le())
 }
 
+/// Prints the `events` of one revision, which must not be empty.
 fn print_change(
     printer: &mut Printer<impl Write>,
     Change { time_ms, is_late, .. }: Change,
@@ -501,6 +519,7 @@ fn print_change(
             printer.json(&line)
         });
     }
+
     let mark = if is_late { "<" } else { "" };
     let start = format!("{mark}{}\t{}", show_time(time_ms), events[0].mod_revision);
     let deletes = events.iter().filter(|event| event.version == 0).map(|event| &event.key);
@@ -513,6 +532,7 @@ fn print_change(
         printer.line(format_args!("{start}\tDELETE\t{least} ... {last}\t{count} keys"))?;
         events.retain(|event| event.version > 0);
     }
+
     events.iter().try_for_each(|event| {
         let shown = &event.value[..event.value.len().min(SHOWN_VALUE_BYTES)];
         let more = if shown.len() < event.value.len() { "..." } else { "" };

@@ -1,59 +1,56 @@
-//! Fits many writes into transactions, for `mokv push`, `undo`, `import` and `mirror`.
+//! Builds transactions that fit many writes within the servers' limits, and recognizes the errors for exceeding those limits. `mokv push`, `undo`, `import` and `mirror` use it.
 //!
-//! Servers do not state their limits, but refuse a transaction before any write. So a command tries the forms
-//! of a transaction in turn, and only then writes in batches, which `flight` sends. A slow link might not carry a large
-//! attempt in time, so [`send_whole`] first asks with a small one whether the number of its operations is allowed.
+//! Servers do not publish their limits, but they reject an oversized transaction before any write. So a command tries one layout after another ([`flat`], [`nested`]) to write everything at one revision, and only then falls back to several batches, which `flight` sends. A large transaction might time out on a slow link before it is rejected, so [`send_whole`] first tests the number of operations with a small probe.
 
 use mokv_client::etcdserverpb::request_op::Request;
 use mokv_client::etcdserverpb::{RequestOp, TxnResponse};
 use mokv_client::{Client, Compare, Error, Keys, TxnRequest};
 
-/// More than any value that a server stores. Through etcd's API, `max-request-bytes` is the limit.
+/// An upper bound on the size of any value that a server stores. For a write through etcd's API, the actual limit is `max-request-bytes`.
 pub(super) const MAX_STORED_BYTES: usize = 8 << 20;
-/// A server accepts 128 operations in a transaction. etcd counts those of an inner one too.
+/// The maximum number of keys in a batch. A server accepts 128 operations in a transaction, but etcd also counts the operation of an inner transaction, so one is left free.
 pub(super) const BATCH_KEYS: usize = 127;
-/// The most bytes in a batch of several keys. A larger value may fit only into a request of its own.
+/// The maximum size of a batch of several keys. A larger value is sent alone, because it may only just fit into a request.
 pub(super) const BATCH_BYTES: usize = 192 << 10;
-/// The compares of a nested transaction, and the writes of each inner one. By default, etcd allows 128 for
-/// their sum, and mökv 1,024 operations in all.
+/// The maximum number of compares in a [`nested`] transaction, and of writes in each of its inner transactions. By default, etcd limits the sum of the two to 128, and mökv allows 1,024 operations in total.
 const NESTED_WIDTH: usize = 64;
-/// The compares or the writes of each transaction in a [`chained`] one.
+/// The maximum number of compares or writes in each inner transaction of a [`chained`] transaction.
 const CHAIN_WIDTH: usize = 128;
-/// The most keys of a [`chained`] transaction within mökv's 1,024 operations.
+/// The maximum number of keys in a [`chained`] transaction. With one compare and one write per key, it stays within mökv's limit of 1,024 operations.
 pub(super) const MAX_CHAINED_KEYS: usize = 500;
-/// The most keys in the range of [`unwritten_since`]. A server visits them all while other writes wait, and
-/// mökv refuses about 65,000.
+/// The maximum number of keys in the range that [`unwritten_since`] compares. The server visits all of them while other writes wait, and mökv rejects a transaction that visits more than about 65,000.
 pub(super) const MAX_GUARDED_KEYS: usize = 50_000;
-/// The most operations of an [`outline`]. That exceeds the default limits of mökv and etcd, and takes 32 KiB.
+/// The maximum number of operations in the probe that [`outline`] builds. This exceeds the default limits of both mökv and etcd, yet the probe takes only 32 KiB.
 const MAX_OUTLINE_OPERATIONS: usize = 8192;
-/// The starts of the texts of `TOO_MANY_OPERATIONS` and `LARGE_TXN` in etcd's API, which never change.
+/// The beginnings of the error messages for too many operations (`TOO_MANY_OPERATIONS`) and too many visited keys (`LARGE_TXN`). They are part of etcd's API and never change, so matching on them is safe.
 const TOO_MANY: [&str; 2] =
     ["etcdserver: too many operations in txn request", "etcdserver: a transaction may read about"];
-/// The texts of `REQUEST_TOO_LARGE` and `MESSAGE_TOO_LARGE` in etcd's API, which never change. etcd sends
-/// no reason code, and appends the sizes to the second text.
+/// The beginnings of the error messages for an oversized request (`REQUEST_TOO_LARGE`) and gRPC message (`MESSAGE_TOO_LARGE`). etcd sends no reason code, so the text must be matched; it never changes. etcd appends the sizes to the second message.
 const TOO_LARGE: [&str; 2] =
     ["etcdserver: request is too large", "grpc: received message larger than max"];
 
-/// Returns a comparison that is false once a key of the range was put after `revision`. It cannot see a delete.
+/// Returns a compare that fails if any key in `keys` was put after `revision`. It does not detect deletes, because it checks only the keys that exist.
 pub(super) fn unwritten_since(keys: Keys, revision: u64) -> Compare {
     Compare::revision(keys).less_than(revision + 1)
 }
 
-/// Returns a transaction with all the guards.
+/// Returns a plain transaction that makes `writes` if all `guards` hold.
 pub(super) fn flat(guards: &[Compare], writes: &[RequestOp]) -> TxnRequest {
     TxnRequest { compare: guards.to_vec(), success: writes.to_vec(), failure: Vec::new() }
 }
 
-/// Returns a transaction for more writes, which has only the first guards. An inner transaction with
-/// compares could fail alone, and so leave half of the writes.
+/// Returns a transaction that holds more writes than a flat one, by grouping them into inner transactions.
+///
+/// It keeps only the first [`NESTED_WIDTH`] guards, so the caller must put the most important ones first. The other guards cannot move into the inner transactions: one of those could fail alone, and the writes would be applied only in part.
 pub(super) fn nested(guards: &[Compare], writes: &[RequestOp]) -> TxnRequest {
     let inner = writes.chunks(NESTED_WIDTH).map(|writes| flat(&[], writes).into());
     let compare = guards.iter().take(NESTED_WIDTH).cloned().collect();
     TxnRequest { compare, success: inner.collect(), failure: Vec::new() }
 }
 
-/// Returns a transaction that makes all writes if all guards hold, and else none. Each part of the guards encloses
-/// the next, and the innermost has the writes. etcd accepts it only with as many keys as a flat one.
+/// Returns a transaction that makes all `writes` if all `guards` hold, and none otherwise, even with more guards than one transaction may have.
+///
+/// The guards are split into groups. Each group's transaction encloses the next, and the innermost one has the writes. This helps only with mökv: etcd accepts no more keys in this layout than in a flat transaction.
 pub(super) fn chained(guards: &[Compare], writes: &[RequestOp]) -> TxnRequest {
     if guards.len().max(writes.len()) <= CHAIN_WIDTH {
         return flat(guards, writes);
@@ -64,12 +61,12 @@ pub(super) fn chained(guards: &[Compare], writes: &[RequestOp]) -> TxnRequest {
     guards.chunks(CHAIN_WIDTH).fold(TxnRequest { success, ..TxnRequest::new() }, enclose)
 }
 
-/// Returns whether a [`chained`] transaction has made its writes.
+/// Returns whether a [`chained`] transaction made its writes, which requires the compares at every level to have held.
 pub(super) fn has_passed_chain(response: &TxnResponse) -> bool {
     response.succeeded && response.inner().all(has_passed_chain)
 }
 
-/// Sends a transaction that may exceed the servers' limits.
+/// Sends a transaction that may exceed the servers' limits. If it has many operations, a small probe of the same shape goes first, so that a rejection does not cost the upload of all values.
 pub(super) async fn send_whole(client: &Client, request: TxnRequest) -> Result<TxnResponse, Error> {
     let mut left = MAX_OUTLINE_OPERATIONS;
     let outline = outline(&request, &mut left);
@@ -77,15 +74,14 @@ pub(super) async fn send_whole(client: &Client, request: TxnRequest) -> Result<T
     if operations > BATCH_KEYS {
         match client.txn(outline).await {
             Err(error) if exceeds_limits(&error) => return Err(error),
-            // The transaction reports any other error itself.
+            // Ignore other errors of the probe. If they persist, the real transaction returns them.
             _ => {}
         }
     }
     client.txn(request).await
 }
 
-/// Returns a transaction without any effect, which has the shape of the first `left` operations of `request`.
-/// If a server finds too many operations in it, it would also find too many in `request`.
+/// Returns a transaction without any effect that has the same nesting as the first `left` operations of `request`, and subtracts their number from `left`. If a server rejects it for too many operations, it would also reject `request`.
 fn outline(request: &TxnRequest, left: &mut usize) -> TxnRequest {
     let mut shape = TxnRequest::new();
     for operation in &request.success {
@@ -99,14 +95,14 @@ fn outline(request: &TxnRequest, left: &mut usize) -> TxnRequest {
     shape
 }
 
-/// Returns whether a server has refused a transaction for its size, its number of operations, or the keys
-/// that it compares.
+/// Returns whether a server rejected a transaction for its size, its number of operations, or the number of keys that it compares.
 pub(super) fn exceeds_limits(error: &Error) -> bool {
     is_too_large(error) || TOO_MANY.iter().any(|text| error.to_string().contains(text))
 }
 
-/// Returns whether a server has refused a request for its size. The code does not tell: a full store
-/// has that of a large message, and every invalid request that of a large request.
+/// Returns whether a server rejected a request for its size.
+///
+/// This matches the message, because the gRPC code is ambiguous: an oversized message has the same code as a full store, and an oversized request the same code as any other invalid request.
 pub(super) fn is_too_large(error: &Error) -> bool {
     let (Error::Invalid { message } | Error::Other { message, .. }) = error else { return false };
     let Some((_addr, text)) = message.split_once(": ") else { return false };

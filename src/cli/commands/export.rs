@@ -1,6 +1,6 @@
-//! Copies keys and values out of a cluster, a backup or an archive, and into a cluster, as JSON Lines: `mokv export` and `import`.
+//! Copies keys and values as JSON Lines: `mokv export` reads them from a cluster, a backup or an archive, and `mokv import` writes them into a cluster.
 //!
-//! This file has the export. `format` has the lines, and `leases` carries over the expiry of keys.
+//! This file implements the export. `format` defines and parses the lines, `leases` carries the expiry of keys over to the import, and `replaced` decides whether the file of an earlier export may be overwritten.
 
 pub(in crate::cli) mod format;
 mod import;
@@ -68,7 +68,7 @@ pub(crate) struct ExportArgs {
     client: ClientArgs,
 }
 
-/// Refuses revision 0, which a cluster would take for the present.
+/// Parses the value of `--at`. Rejects revision 0, which a cluster would interpret as its latest revision.
 fn existing_moment(text: &str) -> Result<Moment, String> {
     match moment::parse(text)? {
         Moment::Revision(0) => Err("revisions begin at 1".to_owned()),
@@ -83,6 +83,7 @@ pub(crate) fn export(args: &ExportArgs) -> Result<(), CliError> {
         let problem = "it names a directory; give a file, and select keys with --prefix";
         return Err(about(path, problem));
     }
+
     let is_source = |from: &PathBuf| {
         from.canonicalize().is_ok_and(|from| path.canonicalize().is_ok_and(|path| path == from))
     };
@@ -95,6 +96,7 @@ pub(crate) fn export(args: &ExportArgs) -> Result<(), CliError> {
     } else if let Some(target) = file::regular_target(path).map_err(failed)? {
         replace_file(args, &target)?
     } else {
+        // A rename must not replace a pipe or a device, so write to it directly.
         let out = File::options().append(true).open(path).map_err(failed)?;
         write_lines(args, out, failed, |_| {})?
     };
@@ -106,14 +108,14 @@ pub(crate) fn export(args: &ExportArgs) -> Result<(), CliError> {
     Ok(())
 }
 
-/// The numbers of written and skipped keys, and their source.
+/// The result of an export: the numbers of written and skipped keys, and where they were read from.
 struct Exported {
     written: u64,
     skipped: u64,
     origin: Origin,
 }
 
-/// Writes the export to the regular file `target`, and sets the old one aside if keys may have been lost.
+/// Writes the export to the regular file `target`. If the new export lacks most keys of the old file, which may mean data loss, the old file is renamed instead of overwritten.
 fn replace_file(args: &ExportArgs, target: &Path) -> Result<Exported, CliError> {
     let write = |part: &tempfile::NamedTempFile| {
         let mut keys = NewKeys::default();
@@ -177,7 +179,7 @@ fn write_lines(
     Ok(Exported { written, skipped, origin })
 }
 
-/// Passes on the keys of a revision, or of the present if that is 0.
+/// Reads the keys with the prefix from the cluster at `revision`, or at the latest revision if that is 0. Calls `each` with every key and the expiry of its lease.
 async fn of_cluster(
     client: &Client,
     revision: u64,
@@ -202,7 +204,7 @@ async fn of_cluster(
     Ok(())
 }
 
-/// Does the same for a backup.
+/// Reads the keys with the prefix from a backup at `revision`. Calls `each` with every key and the expiry of its lease.
 fn of_saved(
     saved: &mut Saved,
     revision: u64,
@@ -222,7 +224,7 @@ fn of_saved(
     Ok(())
 }
 
-/// Returns a count of keys on stderr, which is only visible in a terminal.
+/// Returns a progress bar that counts keys. It is drawn on stderr, and only if that is a terminal.
 pub(super) fn progress(total: Option<u64>) -> ProgressBar {
     let (bar, template) = match total {
         Some(total) => {

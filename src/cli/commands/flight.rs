@@ -1,12 +1,9 @@
-//! Keeps many batches or calls in flight, so that a bulk command does not wait for each round trip.
+//! Keeps a window of requests in flight, so that bulk commands such as `mokv import` do not wait for each round trip.
 //!
-//! ```text
-//!   writes ── batches ──> write_all: 16 batches or more, of which no two share a key ──> the command's transaction
-//!   leases ─────────────> Calls: 64 to 512 small calls
-//! ```
+//! - [`write_all`] and [`write_batches`] send batches of writes, one transaction each. Up to 16 batches are in flight, or more to a distant server, and no two of them share a key.
+//! - [`Calls`] keeps 64 to 512 small calls in flight, such as lease grants.
 //!
-//! All requests in flight share the link, and a write that times out cannot be repeated. So both windows begin
-//! small, and adapt to the time that responses take.
+//! All requests in flight share the link's bandwidth, and a write that times out cannot safely be retried. So both windows start small, and adapt to the measured response times.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashSet;
@@ -25,20 +22,19 @@ use tokio::time::Instant;
 use super::batch::{BATCH_BYTES, BATCH_KEYS, exceeds_limits};
 use crate::cli::exit::CliError;
 
-/// The most batches in flight to a near server. More would gain little, and the writes of other clients would wait behind them.
+/// The maximum number of batches in flight to a nearby server. More would add little throughput, and the writes of other clients would queue behind them.
 const MAX_BATCHES: usize = 16;
-/// The bytes in flight from which a further batch waits, on the slowest and on the fastest link to a near server.
+/// The bounds of the adaptive limit on the bytes in flight to a nearby server. The minimum applies on the slowest link, and the maximum on the fastest.
 const MIN_BYTES: usize = 32 << 10;
 const MAX_BYTES: usize = 512 << 10;
-/// Each such part of the round trip allows both maxima once more, because those batches travel instead of queueing
-/// at the server.
+/// For each multiple of this in the round-trip time, the maximum batches and bytes in flight grow by their base amounts. The extra batches are in transit, so they do not lengthen the queue at the server.
 const NEAR_ROUND_TRIP: Duration = Duration::from_millis(100);
-/// The largest factor of the maxima. Proxies allow about 100 streams.
+/// The largest factor by which a long round trip multiplies the maximum batches and bytes. It keeps the batches below the roughly 100 streams that proxies allow.
 const MAX_DISTANCE_FACTOR: usize = 5;
-/// The limit on small calls in flight. Proxies allow about 100 streams, and a member allows 1,024.
+/// The bounds of the adaptive limit on small calls in flight. Proxies allow about 100 streams per connection, and a member allows 1,024.
 const CALLS: RangeInclusive<usize> = 64..=512;
 
-/// A put or a delete of one key.
+/// A put or a delete of one key that can be grouped into batches.
 pub(super) trait Write {
     fn key(&self) -> &Bytes;
     /// Returns the size of the key and the value.
@@ -47,7 +43,7 @@ pub(super) trait Write {
 
 /// The reason why a batch was not written.
 pub(super) enum Failure {
-    /// The servers have lower limits than the defaults. Smaller batches may pass.
+    /// The batch exceeds the servers' limits, which may be lower than the defaults. Smaller batches may succeed.
     TooLarge(CliError),
     Other(CliError),
 }
@@ -61,7 +57,7 @@ impl<E: Into<CliError>> From<E> for Failure {
     }
 }
 
-/// Groups writes into batches, in their order. A large value gets a batch of its own.
+/// Groups `writes` into batches within the default limits on keys and bytes, and keeps their order. A write above the byte limit gets a batch of its own.
 pub(super) fn batches<W: Write>(
     writes: impl IntoIterator<Item = W>,
 ) -> impl Iterator<Item = Vec<W>> {
@@ -80,7 +76,7 @@ pub(super) fn batches<W: Write>(
     })
 }
 
-/// Does what [`write_batches`] does, for writes that are all at hand.
+/// Groups `writes` into batches, and sends them with [`write_batches`]. Use it if all writes are known up front.
 pub(super) async fn write_all<W: Write>(
     writes: impl IntoIterator<Item = W>,
     timeout: Duration,
@@ -90,11 +86,9 @@ pub(super) async fn write_all<W: Write>(
     write_batches(batches, timeout, async |batch, _| write(batch).await).await
 }
 
-/// Calls `write` for several batches at once. A batch waits for any earlier one that has one of its keys, so the
-/// last value of a key wins. On a slow link, batches are split, so that each request ends well within `timeout`.
+/// Calls `write` for several batches concurrently. A batch waits for any earlier batch that has one of its keys, so the last value of a key wins. On a slow link, batches are split, so that each request completes well within `timeout`.
 ///
-/// After a failure, it begins no further batch, and awaits those in flight. The caller thus knows all that was
-/// written. An unknown outcome takes precedence over other errors, which say that nothing was changed.
+/// After a failure, it starts no further batch, but waits for those in flight, so that the caller can report everything that was written. If several batches fail, an unknown outcome is returned in preference to other errors, because those would wrongly claim that nothing was changed.
 pub(super) async fn write_batches<W: Write>(
     batches: impl Stream<Item = Result<Vec<W>, CliError>>,
     timeout: Duration,
@@ -112,12 +106,14 @@ pub(super) async fn write_batches<W: Write>(
     let mut running = FuturesUnordered::new();
     let mut window = Window::new(timeout);
     let mut result = Ok(());
+
     loop {
         while result.is_ok()
             && let Some(batch) = window.admit(&mut waiting)
         {
             running.push(send(batch));
         }
+
         tokio::select! {
             biased;
             Some((written, batch)) = running.next() => {
@@ -134,7 +130,7 @@ pub(super) async fn write_batches<W: Write>(
     }
 }
 
-/// Writes a batch in as many transactions as the servers' limits need. `most_keys` remembers them.
+/// Writes one batch, and halves the number of keys per transaction whenever the servers reject it as too large. `most_keys` is shared by all batches, so that later ones start with the reduced size.
 async fn write_in_parts<W>(
     mut rest: &mut [W],
     stopwatch: &mut Stopwatch,
@@ -154,7 +150,7 @@ async fn write_in_parts<W>(
     Ok(())
 }
 
-/// Measures a batch, and the longest of its requests. Each request has a timeout of its own.
+/// Measures the total time of a batch, and the time of its longest request. A batch may take several requests, and the timeout applies to each one separately.
 pub(super) struct Stopwatch {
     began: Instant,
     lap_began: Instant,
@@ -162,21 +158,23 @@ pub(super) struct Stopwatch {
 }
 
 impl Stopwatch {
-    /// Marks the end of a request that another one follows.
+    /// Ends the measurement of one request, and starts that of the next.
     pub(super) fn lap(&mut self) {
         self.longest_lap = self.longest_lap.max(self.lap_began.elapsed());
         self.lap_began = Instant::now();
     }
 }
 
-/// The batches in flight.
+/// Tracks the batches in flight, and decides when the next one may be sent.
 struct Window {
+    /// The limit on the bytes in flight.
     limit: AdaptiveLimit,
     timeout: Duration,
-    /// The size of a lone batch that a second one may join, whatever the limit.
+    /// If only one batch is in flight and it has at most this size, a second one may be sent even though the byte limit is reached.
     pairable_bytes: usize,
     batches: usize,
     bytes: usize,
+    /// The keys of all batches in flight. A batch that has one of them must wait.
     keys: HashSet<Bytes>,
 }
 
@@ -186,7 +184,7 @@ struct Admitted<W> {
     bytes: usize,
     stopwatch: Stopwatch,
     window_limit: usize,
-    /// The size of this batch and of those that were ahead of it.
+    /// The bytes in flight just after this batch was sent, including its own.
     window_bytes: usize,
 }
 
@@ -196,8 +194,9 @@ impl Window {
         Window { limit, timeout, pairable_bytes: 0, batches: 0, bytes: 0, keys: HashSet::new() }
     }
 
-    /// Takes the next batch from the start of `waiting`, unless it must wait. A batch of several writes takes at most
-    /// half of the window, so that the link carries one while the other is committed.
+    /// Takes the next batch from the front of `waiting`. Returns `None` if the window is full, or if one of its keys is in flight.
+    ///
+    /// A batch of several writes takes at most half of the window, so that the link can transfer one batch while the server commits another.
     fn admit<W: Write>(&mut self, waiting: &mut Vec<W>) -> Option<Admitted<W>> {
         let distance = self.limit.round_trip().div_duration_f64(NEAR_ROUND_TRIP) as usize;
         let factor = (1 + distance).min(MAX_DISTANCE_FACTOR);
@@ -228,12 +227,12 @@ impl Window {
         Some(Admitted { writes, bytes, stopwatch, window_limit: limit, window_bytes: self.bytes })
     }
 
+    /// Removes a completed batch from the window, and adapts the limit to its response time.
     fn release(&mut self, batch: &Admitted<impl Write>) {
         let Stopwatch { began, longest_lap, .. } = batch.stopwatch;
         self.limit.observe(batch.window_limit, batch.window_bytes, began.elapsed());
 
-        // A large value that takes several requests fills the limit alone, but leaves the link idle during their
-        // round trips. A second batch at most doubles the time of its requests.
+        // A batch with one large value can fill the window alone. If it takes several requests, the link is idle during their round trips. A second batch at most doubles the time of each request, so allow one if the longest request took at most a third of the timeout.
         let is_pairable = longest_lap <= self.timeout / 3;
         self.pairable_bytes = if is_pairable { (batch.bytes * 5 / 4).min(BATCH_BYTES) } else { 0 };
 
@@ -245,21 +244,21 @@ impl Window {
     }
 }
 
-/// A limit on small calls in flight, such as those for leases.
+/// Limits the number of small concurrent calls, such as those for leases, and adapts the limit to the response times.
 ///
-/// Calls beyond a proxy's limit on streams queue in the client, and that time counts towards their time limit.
+/// Without a limit, the calls beyond a proxy's maximum number of streams would queue in the client, and could time out while they wait.
 pub(super) struct Calls {
     limit: RefCell<AdaptiveLimit>,
     permits: Semaphore,
-    /// The number of free and taken permits. It follows the limit as calls end.
+    /// The number of permits, free and taken. Each completed call moves it towards the limit.
     total_permits: Cell<usize>,
-    /// Each call that has begun holds a clone. A taken permit may belong to a call that has not run yet.
+    /// Each running call holds a clone, so the strong count gives the number of calls in flight. The taken permits would overstate it, because a call can be assigned a permit before it is polled.
     running: Rc<()>,
 }
 
 impl Default for Calls {
     fn default() -> Calls {
-        // A response is slow from 60% of this time on, which is the limit of a first try.
+        // `AdaptiveLimit` shrinks at the latest when a response takes 60% of the timeout that it is given. Choose that timeout so that this threshold equals the timeout of a call's first attempt.
         let limit = AdaptiveLimit::new(CALLS, Options::default().try_timeout * 5 / 3);
         let permits = limit.get();
         Calls {
@@ -272,7 +271,7 @@ impl Default for Calls {
 }
 
 impl Calls {
-    /// Makes a call for each item, and returns the results in any order. The first error cancels the others.
+    /// Runs `call` for each item concurrently, and returns the results in any order. The first error cancels the remaining calls.
     pub(super) async fn each<T, R, E>(
         &self,
         items: impl IntoIterator<Item = T>,
@@ -282,6 +281,7 @@ impl Calls {
         calls.buffer_unordered(*CALLS.end()).try_collect().await
     }
 
+    /// Runs `call` once a permit is free, and then adapts the number of permits to its response time.
     async fn limited<R>(&self, call: impl Future<Output = R>) -> R {
         let permit = self.permits.acquire().await.expect("the semaphore is never closed");
         let limit_at_start = self.limit.borrow().get();
@@ -296,6 +296,7 @@ impl Calls {
             self.permits.add_permits(missing);
             self.total_permits.set(limit.get());
         } else {
+            // The limit has shrunk, so discard this permit instead of returning it.
             permit.forget();
             self.total_permits.update(|total| total - 1);
         }
@@ -340,7 +341,7 @@ mod tests {
         sleep(Duration::from_millis(millis as u64)).await;
     }
 
-    /// Returns the most batches that were in flight.
+    /// Writes `puts`, and returns the highest number of batches that were in flight at once.
     fn most_in_flight(puts: impl Iterator<Item = Put>, round_trip_ms: usize) -> usize {
         let running = Cell::new(0);
         let most = Cell::new(0);

@@ -1,7 +1,6 @@
 //! Prints the versions of a key, from the cluster's history, an archive or a backup: `mokv history`.
 //!
-//! Each source is read once, oldest first, and each version is printed as it arrives. So the memory does not
-//! grow with their number.
+//! Each source is read once, oldest version first, and each version is printed as it arrives. So the memory use does not grow with the number of versions.
 
 use std::io::{BufWriter, StdoutLock};
 use std::ops::RangeInclusive;
@@ -19,7 +18,7 @@ use crate::cli::input::moment::{rfc_3339, show_time};
 use crate::cli::output::{Printer, escape};
 use crate::cli::quoting::quote;
 
-/// The revision of an empty store. It has no change.
+/// The revision of an empty store. No key was written at it: the first write has revision 2.
 const EMPTY_REVISION: u64 = 1;
 
 const HELP: &str = "\
@@ -80,6 +79,7 @@ pub(crate) fn run(mut args: HistoryArgs) -> Result<(), CliError> {
     lines.finish(&extent)
 }
 
+/// Prints the versions that the cluster's history still has, by watching the key from the first revision.
 async fn of_cluster(client: &Client, lines: &mut Lines<'_>) -> Result<(), CliError> {
     let request = WatchCreateRequest::new(lines.key).start_revision(EMPTY_REVISION);
     let mut history = client.history(request.clone()).await?;
@@ -87,7 +87,7 @@ async fn of_cluster(client: &Client, lines: &mut Lines<'_>) -> Result<(), CliErr
         let versions = match past {
             Past::Events(events) => events.into_iter().filter_map(|event| event.kv).collect(),
             Past::Compacted { base } => {
-                // A compaction keeps the version that each key had then, but a watch does not send it.
+                // A compaction keeps the version that the key had at the compacted revision, but a watch does not send it. So read it separately, and start over if that revision has been compacted too.
                 let then = client.range(RangeRequest::new(lines.key).at_revision(base)).await;
                 if then.as_ref().is_err_and(|error| error.is_compacted()) {
                     history = client.history(request.clone()).await?;
@@ -106,7 +106,7 @@ async fn of_cluster(client: &Client, lines: &mut Lines<'_>) -> Result<(), CliErr
     Ok(())
 }
 
-/// Prints the versions in one timeline. Returns what the timeline covers.
+/// Prints the versions in one timeline of an archive. Returns a description of the revisions and times that the timeline covers.
 fn of_archive(listing: &Listing<'_>, lines: &mut Lines<'_>) -> Result<String, CliError> {
     let catalog = listing.choose(None)?;
     let last = catalog.bases.iter().map(|base| base.revision).fold(catalog.revisions().1, u64::max);
@@ -133,17 +133,18 @@ fn of_archive(listing: &Listing<'_>, lines: &mut Lines<'_>) -> Result<String, Cl
     Ok(format!("the archive ends with revision {last}{}", times.unwrap_or_default()))
 }
 
-/// The printed versions of a key.
+/// Prints the versions of a key, and tracks how far back the output reaches and whether it has gaps.
 struct Lines<'a> {
     key: &'a str,
     printer: Printer<BufWriter<StdoutLock<'static>>>,
     is_json: bool,
+    /// True if the source is an archive, so that each line has a time column.
     has_times: bool,
-    /// The revision of the last line, or 0.
+    /// The revision of the last printed version, or 0 if there is none.
     last_revision: u64,
-    /// All changes after this revision are printed, unless there is a `gap`.
+    /// The output includes every change after this revision, unless there is a `gap`.
     reach: u64,
-    /// Some revisions were read, so any that are skipped from now on leave a gap.
+    /// True once some revisions were read. Missing revisions before that only shorten the history; later ones are a gap, which fails the command.
     has_begun: bool,
     /// The description of the last gap.
     gap: Option<String>,
@@ -163,7 +164,7 @@ impl<'a> Lines<'a> {
         }
     }
 
-    /// Prints a version, if it is one of the key. `change` is its entry in the log of an archive.
+    /// Prints `pair` if it is a version of the requested key. `change` is its entry in the log of an archive, which supplies the time.
     fn print(&mut self, pair: &KeyValue, change: Option<&Change>) -> Result<(), CliError> {
         let KeyValue { version, lease, .. } = *pair;
         let revision = pair.revision();
@@ -196,7 +197,7 @@ impl<'a> Lines<'a> {
         self.printer.line(format_args!("{revision}\t{kind}\t{version}\t{time}{value}"))
     }
 
-    /// Notes revisions whose changes the source lacks.
+    /// Records that the source lacks the changes of `revisions`. Before the first change, that moves the start of the history; afterwards, it is reported as a gap.
     fn skip(&mut self, revisions: RangeInclusive<u64>, cause: &str) {
         if revisions.is_empty() {
             return;
@@ -213,7 +214,7 @@ impl<'a> Lines<'a> {
         warning!("{}", self.gap.insert(gap));
     }
 
-    /// Says how far back the lines reach. `extent` adds what is special about their source.
+    /// Flushes the output, and reports how far back the history reaches, followed by `extent`, a note about the source. Fails if the history has a gap or no version.
     fn finish(self, extent: &str) -> Result<(), CliError> {
         self.printer.finish()?;
         note!("the history reaches back to revision {}; {extent}", self.reach);

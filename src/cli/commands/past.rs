@@ -1,10 +1,10 @@
-//! Opens and reads the past of keys for `mokv history`, `undo` and `export`.
+//! Opens the source from which `mokv history`, `undo` and `export` read old versions of keys: the cluster's history, a backup file, or an archive.
 //!
-//! | source | the keys at one revision | the changes of revisions |
+//! | source | to read the keys at one revision | to read the changes in a range of revisions |
 //! |---|---|---|
-//! | cluster | a read at that revision | `History::next_kept` |
+//! | cluster | a range request at that revision | `History::next_kept` |
 //! | backup | [`Saved`] | [`Saved`] |
-//! | archive | a base and the log, as a [`Saved`] | [`each_archived`] |
+//! | archive | a base backup plus the log, as a [`Saved`] | [`each_archived`] |
 
 use std::fmt::Display;
 use std::ops::RangeInclusive;
@@ -23,7 +23,7 @@ use crate::cli::output::progress;
 use crate::cli::quoting::shown;
 use crate::server::memory_limit_bytes;
 
-// The origin of old versions, if it is not the cluster.
+// The flags that select a backup or an archive as the source of old versions, instead of the cluster.
 #[derive(Debug, clap::Args)]
 pub(super) struct SourceArgs {
     /// Read this archive, backup or snapshot of etcd instead of the cluster's history
@@ -37,7 +37,7 @@ pub(super) struct SourceArgs {
     pub(super) skip_hash_check: bool,
 }
 
-// The origin of all keys at one moment.
+// The source flags of a command that reads all keys at one point in time.
 #[derive(Debug, clap::Args)]
 pub(super) struct StateArgs {
     #[command(flatten)]
@@ -47,7 +47,7 @@ pub(super) struct StateArgs {
     pub(super) cross_seams: bool,
 }
 
-/// The origin of old versions.
+/// Where a command reads old versions of keys.
 pub(super) enum Source {
     Cluster,
     Backup(Box<Saved>),
@@ -55,7 +55,7 @@ pub(super) enum Source {
 }
 
 impl SourceArgs {
-    /// Verifies a backup, or finds an archive. Calls no cluster.
+    /// Opens the source that the flags select. A backup file is verified first. This makes no call to a cluster.
     pub(super) fn open(&self) -> Result<Source, CliError> {
         match &self.from {
             None => Ok(Source::Cluster),
@@ -72,16 +72,17 @@ impl SourceArgs {
     }
 }
 
-/// A verified backup, or a point in time of an archive.
+/// A readable backup: either a verified file, or the state that was assembled from an archive for one point in time.
 pub(super) struct Saved {
     pub(super) backup: Backup,
+    /// The name of the file or the archive, for error messages.
     name: String,
-    /// The unpacked file, if the backup is a stream or gzipped.
+    /// The temporary copy that is read if the input is a stream or gzipped. Dropping it deletes the file.
     _copy: Option<NamedTempFile>,
 }
 
 impl Saved {
-    /// Puts the state at a point together, and prints its warnings.
+    /// Assembles the state at `point` from the archive's base backup and log, and prints any warnings about it.
     pub(super) fn at(listing: &Listing<'_>, point: &Point) -> Result<Saved, CliError> {
         Ok(Saved {
             backup: listing.backup(point)?,
@@ -94,7 +95,7 @@ impl Saved {
         self.backup.summary.revision
     }
 
-    /// Fails unless the backup has all keys of this revision.
+    /// Fails if `revision` is compacted in the backup, or newer than the backup.
     pub(super) fn check_has(&self, revision: u64) -> Result<(), CliError> {
         let first = self.backup.compacted().max(1);
         let last = self.revision();
@@ -104,7 +105,7 @@ impl Saved {
         Err(self.failed(format!("this backup has the revisions {first} to {last}, not {revision}")))
     }
 
-    /// Passes on the versions of some revisions, those of each key in their order.
+    /// Calls `each` for every version whose revision is in `revisions`. The versions of one key arrive oldest first.
     pub(super) fn each_version(
         &mut self,
         revisions: RangeInclusive<u64>,
@@ -125,20 +126,21 @@ impl Saved {
     }
 }
 
-/// A step through the revisions of a timeline.
+/// One item that [`each_archived`] reports while it reads the revisions of an archive's timeline.
 pub(super) enum Archived<'a> {
-    /// A revision of the log.
+    /// The changes of one revision, from the log.
     Logged(&'a Change),
-    /// A version that only a base has.
+    /// A version that is missing from the log, and was read from a base backup.
     InBase(KeyValue),
-    /// Revisions whose changes may be lacking. A base may still have the versions that outlasted them.
+    /// Revisions whose changes may be incomplete. Those of their versions that survived a compaction may still follow from a base backup.
     Missing(RangeInclusive<u64>),
-    /// A base that cannot be read. Its revisions follow as missing.
+    /// A base backup that cannot be read. A `Missing` item for its revisions follows.
     Unreadable(CliError),
 }
 
-/// Passes on some revisions in their order: from the log, and where that lacks them, from the next base.
-/// The log lacks the writes before an archiver's first watch, which may include the first after a restore.
+/// Calls `each` for the changes of `revisions`, oldest first. Reads them from the log, and fills any gap in the log from the next base backup.
+///
+/// Such gaps are normal: the log lacks the writes from before an archiver's first watch, which may include the first writes after a restore.
 pub(super) fn each_archived(
     listing: &Listing<'_>,
     catalog: &Catalog,
@@ -162,7 +164,7 @@ pub(super) fn each_archived(
     fill(listing, catalog, next..=last, &mut each)
 }
 
-/// Passes on revisions that the log lacks, as far as the next base has them.
+/// Reports the versions in `gap`, which the log lacks, from the first base backup at or after its end. Reports as missing the revisions that no readable base backup covers.
 fn fill(
     listing: &Listing<'_>,
     catalog: &Catalog,
@@ -192,7 +194,7 @@ fn fill(
     base.each_version(gap, |version| each(Archived::InBase(version)))
 }
 
-/// Returns the revision of a moment in a cluster or a backup.
+/// Returns the revision that a restore point names. Fails for a time, because only an archive can map times to revisions.
 pub(super) fn revision_of(moment: Moment) -> Result<u64, CliError> {
     match moment {
         Moment::Revision(revision) => Ok(revision),
@@ -202,7 +204,7 @@ pub(super) fn revision_of(moment: Moment) -> Result<u64, CliError> {
     }
 }
 
-/// Returns the memory that a command may fill with old keys and values.
+/// Returns the memory budget for the old keys and values that a command holds: half of the default memory limit.
 pub(super) fn max_held_bytes() -> usize {
     memory_limit_bytes(0) / 2
 }

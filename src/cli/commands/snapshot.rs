@@ -1,4 +1,4 @@
-//! Saves and restores backups: `mokv snapshot save`, `restore`, `status` and `convert`.
+//! Saves, inspects, converts and restores backups: `mokv snapshot save`, `status`, `convert` and `restore`.
 
 mod keep;
 mod save;
@@ -85,7 +85,7 @@ pub(crate) enum SnapshotCommand {
     },
 }
 
-// The rise of the revision in a restore or a recovery.
+// The flag that sets by how much a restore or a forced recovery raises the revision.
 #[derive(Debug, clap::Args)]
 pub(crate) struct BumpArgs {
     /// Raise the revision by at least this, and drop the history; 0 keeps both, so revisions repeat. The default is
@@ -100,7 +100,7 @@ impl BumpArgs {
     }
 }
 
-// A file to verify or restore.
+// The arguments that name the backup or the archive to read.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Input {
     /// A backup or etcd 3.4 to 3.7 snapshot, optionally gzipped; - for stdin; or an
@@ -111,7 +111,7 @@ pub(crate) struct Input {
     pub(super) skip_hash_check: bool,
 }
 
-// A moment of an archive.
+// The flags that select a restore point in an archive.
 #[derive(Debug, clap::Args)]
 pub(crate) struct At {
     /// The revision or time in an archive: 1234, '20m ago', '2026-12-27 14:05' [default: the latest]
@@ -166,12 +166,15 @@ pub(crate) fn run(command: SnapshotCommand) -> Result<(), CliError> {
             if converted.as_os_str() == "-" || converted == input.file {
                 return Err(usage!("give the converted backup a file name of its own"));
             }
+
             check_target(&converted)?;
             let (mut backup, _copy) = input.read(&at)?;
+
             let is_for_etcd = to.map_or(backup.summary.etcd.is_none(), |to| to == To::Etcd);
             let kind = if is_for_etcd { Kind::Etcd } else { Kind::Mokv };
             let target = Target { skips_oversized: skip_oversized_keys, ..Target::unlimited(kind) };
             input.check_plan(&mut backup, &target)?;
+
             let summary = file::replace(&converted, |part| {
                 let progress = progress();
                 backup
@@ -186,19 +189,20 @@ pub(crate) fn run(command: SnapshotCommand) -> Result<(), CliError> {
 }
 
 impl Input {
-    /// Verifies the backup, or puts one together from an archive.
+    /// Verifies the backup file, or assembles a backup from an archive at the restore point `at`. Also returns the temporary copy, if there is one, which must outlive the backup.
     fn read(&self, at: &At) -> Result<(Backup, Option<NamedTempFile>), CliError> {
         let has_moment = at.moment.is_some() || at.timeline.is_some();
         if !(is_archive(&self.file) || has_moment && self.file.is_dir()) {
             let why = format!("{} is no archive; --at and --timeline need one", shown(&self.file));
             return if has_moment { Err(CliError::Usage(why)) } else { self.verify() };
         }
+
         let archive = Archive::open(&self.file)?;
         let listing = archive.list_for_state(at.timeline, at.moment, at.cross_seams)?;
         Ok((listing.backup(&listing.locate_exactly(at.moment)?)?, None))
     }
 
-    /// Prints the warnings of the plan, or returns its refusal.
+    /// Plans a restore of `backup` for `target`, and prints the plan's warnings. Fails if that restore is not possible.
     fn check_plan(&self, backup: &mut Backup, target: &Target) -> Result<(), CliError> {
         let plan = backup.plan(target).map_err(|error| match error {
             backup::Error::Bump(BumpError::Least(..)) => CliError::Usage(error.to_string()),
@@ -208,7 +212,7 @@ impl Input {
         Ok(())
     }
 
-    /// Verifies the backup. It is read several times, so a stream or a gzipped file is copied first.
+    /// Verifies the backup file. A backup is read several times, so a stream or a gzipped file is first copied to a temporary file, which is returned too.
     pub(super) fn verify(&self) -> Result<(Backup, Option<NamedTempFile>), CliError> {
         let file = &self.file;
         let copy = if file.as_os_str() == "-" {
@@ -237,7 +241,7 @@ impl Input {
     }
 }
 
-/// Refuses another kind of file, such as a device, which would be replaced.
+/// Fails if `path` exists and is not a regular file. The final rename would otherwise replace a device or a pipe.
 fn check_target(path: &Path) -> Result<(), CliError> {
     let target = file::regular_target(path).map_err(|error| about(path, error))?;
     let refusal = || usage!("{} is not a file; give another name", shown(path));
@@ -253,12 +257,14 @@ fn restore(
 ) -> Result<(), CliError> {
     let settings = config::resolve(serve)?.settings;
     config::etcd::unread_variables().inspect(|it| warning!("{it}"));
-    // A damaged backup must leave the data directory empty.
+
+    // Verify the backup before touching the data directory, so that a corrupt backup leaves it empty.
     let (mut backup, _copy) = input.read(at)?;
     let memory_bytes = memory_limit_bytes(settings.max_memory_bytes);
     let bump = Bump { least: least_bump, unix_ms: moment::now_ms() };
     let target = Target { kind: Kind::Mokv, memory_bytes, bump, skips_oversized };
     input.check_plan(&mut backup, &target)?;
+
     let etcd = backup.summary.etcd.clone();
     let is_auth_enabled = backup.is_auth_enabled();
     let identity = files::restore(&settings, backup, &target, progress())
@@ -271,7 +277,7 @@ fn restore(
              later changes, for example with `mokv auth apply` (docs/restore.md)"
         );
     } else if settings.network.client_tls.is_some() {
-        // A backup from before `auth enable` would open a secured cluster unnoticed.
+        // The server uses TLS, so it is probably meant to be secured. A backup from before `auth enable` would turn access control off without anyone noticing.
         note!("access control is off in this backup; if it was turned on later, do that again");
     }
 
@@ -298,7 +304,7 @@ fn verify(path: &Path, skips_hash: bool) -> Result<Backup, CliError> {
     verify_as(path, path, skips_hash)
 }
 
-/// Verifies a file that messages call `name`.
+/// Verifies the file at `path`. Errors and warnings refer to it as `name`, because `path` may be a temporary copy.
 fn verify_as(name: &Path, path: &Path, skips_hash: bool) -> Result<Backup, CliError> {
     let backup =
         files::verify(path, skips_hash, &progress()).map_err(|error| about(name, error))?;

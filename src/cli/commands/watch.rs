@@ -1,10 +1,8 @@
 //! Prints the changes of keys, or runs a command for each: `mokv watch`.
 //!
-//! With `--initial`, the present values and the differences after a new list have no old value for `--prev-kv`. The watch
-//! holds the present values in memory until it has reported them, and the names of the keys for as long as it runs.
+//! With `--initial`, the watch first lists the current values, and lists them again after a compaction or a rollback. Events from such a list have no old value for `--prev-kv`. The watch holds the listed values in memory until it has reported them, and the names of the keys for as long as it runs.
 //!
-//! The command shares the terminal with the watch, and may leave processes behind, which the watch collects as PID 1. Ctrl-C,
-//! or a signal to `mokv` alone, reaches the command once, and the watch exits when the command has ended. Ctrl-Z stops both.
+//! The user's command shares the terminal with the watch. If the watch runs as PID 1, it reaps the processes that the command leaves behind. Ctrl-C, or a signal sent only to `mokv`, reaches the command exactly once, and the watch exits after the command has ended. Ctrl-Z suspends both.
 
 mod changes;
 
@@ -81,7 +79,7 @@ pub(crate) struct WatchArgs {
 }
 
 impl WatchArgs {
-    /// Removes and returns the key. It may follow two dashes itself: `watch -- KEY [-- COMMAND]`.
+    /// Removes the key from the arguments, and returns it. The key may itself follow two dashes, as in `watch -- KEY [-- COMMAND]`, in which case it was parsed as the start of the command.
     fn take_key(&mut self) -> Result<String, CliError> {
         let key = match self.key.take() {
             Some(key) => key,
@@ -93,7 +91,7 @@ impl WatchArgs {
                 let key = key.unwrap_or_default().into_string();
                 let key = key.map_err(|_| usage!("the key is not UTF-8"))?;
 
-                // An unset variable leaves this of `watch $KEY -- ./reload`.
+                // With an unset variable, `watch $KEY -- ./reload` would watch the key `./reload`.
                 if self.command.is_empty() && is_program(&key) {
                     return Err(usage!(
                         "the key is missing before the command {}; if that is the key, write it \
@@ -133,7 +131,7 @@ fn is_program(word: &str) -> bool {
     word.contains('/') && std::fs::metadata(word).is_ok_and(is_executable)
 }
 
-/// Refuses `-- $UNSET`, which would run nothing, and succeed.
+/// Rejects an empty command after `--`, as an unset variable in `-- $COMMAND` produces. The invocation would otherwise run nothing, and succeed.
 pub(super) fn check_command(command: &[OsString]) -> Result<(), CliError> {
     if job::is_missing(command) {
         return Err(usage!(
@@ -150,7 +148,7 @@ pub(crate) fn run(mut args: WatchArgs) -> Result<(), CliError> {
         check_command(&args.command)?;
     }
 
-    // A command inherits the cluster, and may write to it.
+    // Fall back to etcd's environment variables only if there is no command. A command inherits the endpoints, and could write to a cluster that the user did not choose.
     if args.command.is_empty() {
         args.client.or_of_etcd_if_no_default();
     }
@@ -184,7 +182,7 @@ async fn print_each(mut changes: Changes, args: &WatchArgs, is_json: bool) -> Re
     for _ in 0..args.count() {
         print(&mut printer, &changes.next().await?, is_json, args.prev_kv)?;
 
-        // A reader must have all lines before the watch waits.
+        // Flush the buffered lines before waiting for more events, so that the reader sees them at once.
         if changes.is_drained() {
             printer.finish()?;
             printer = Printer::stdout();
@@ -210,7 +208,7 @@ async fn run_for_each(
         if args.client.output.is_some() || args.prev_kv {
             let printed = print_with(|out| print(out, &change, is_json, args.prev_kv));
 
-            // A reader that is gone ends a plain watch with 0, but here a change has had no command.
+            // A closed pipe ends a watch without a command successfully. Here it is a failure, because the command has not run for this change.
             printed.map_err(|error| {
                 failed!("{error}; the command has not run; {}", resume(&change, args))
             })?;
@@ -226,7 +224,7 @@ async fn run_for_each(
     Ok(0)
 }
 
-/// Says how to go on after a change whose command has not succeeded.
+/// Returns advice on how to restart the watch after the command did not succeed for `change`.
 fn resume(change: &Change, args: &WatchArgs) -> String {
     if args.initial {
         "start the watch again to begin with the present values".to_owned()
@@ -235,7 +233,7 @@ fn resume(change: &Change, args: &WatchArgs) -> String {
     }
 }
 
-/// Runs the command for one change. Returns its exit code, or that of a signal which ends the watch.
+/// Runs the command for one change. Returns its exit code or, if a signal interrupted it, the exit code for that signal.
 async fn run_command(change: &Change, args: &WatchArgs, signals: &mut Signals) -> i32 {
     let started = command_for(change, args).and_then(|command| Job::start(command, Group::Shared));
     let mut job = match started {
@@ -250,15 +248,15 @@ async fn run_command(change: &Change, args: &WatchArgs, signals: &mut Signals) -
 fn command_for(change: &Change, args: &WatchArgs) -> io::Result<Command> {
     let event = &change.event;
 
-    // A pipe would block on a command that does not read a large value.
+    // Pass the value in an in-memory file. Writing a large value to a pipe would block if the command does not read it.
     let value = File::from(memfd_create("value", MemfdFlags::CLOEXEC)?);
     value.write_all_at(event.value().map_or(&[], |value| value), 0)?;
 
-    // `cp /dev/stdin FILE` takes over this mode, and the value may be a secret.
+    // Make the file private: `cp /dev/stdin FILE` copies its mode, and the value may be a secret.
     fchmod(&value, Mode::RUSR | Mode::WUSR)?;
 
     let (key, encoding) = match event.key() {
-        // No variable can hold this byte.
+        // An environment variable cannot contain a zero byte, so encode such a key.
         key if key.contains(&0) => (BASE64.encode(key).into(), "base64"),
         key => json_value(key),
     };
@@ -306,7 +304,7 @@ fn print(
     printer.line(format_args!("{revision}\t{kind}\t{key}\t{value}{tab}{old}"))
 }
 
-/// Returns a key and its value with the fields of an export.
+/// Returns a key and its value as a JSON object, with the same field names as a line of `mokv export`.
 pub(super) fn json_pair(pair: &KeyValue) -> serde_json::Value {
     let (key, key_encoding) = json_value(&pair.key);
     let (value, encoding) = json_value(&pair.value);

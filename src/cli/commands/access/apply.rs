@@ -1,8 +1,6 @@
 //! Makes the users, roles and quotas of a cluster match a file: `mokv auth apply`.
 //!
-//! A second run changes nothing and revokes no token, because the command logs in with each
-//! password to see whether it is already set. While access control is off, no login can test a
-//! password. Each run then deletes the users that have a `password-file`, and adds them again.
+//! The command is idempotent: a second run changes nothing and revokes no token. Setting a password revokes the user's tokens, so the command first logs in with each password to test whether it is already set. While access control is off, every login succeeds and cannot test a password. Each run then deletes the users that have a `password-file`, and adds them again.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -94,8 +92,9 @@ pub(super) fn run(args: &ApplyArgs) -> Result<(), CliError> {
     })
 }
 
-/// Names what a run leaves different from the file, since `nothing to change` reads as a passed check.
-/// None of it is an error: several files may share a cluster.
+/// Reports the access that remains although the file does not grant it: users and roles that the file does not list, and an `enabled: false` that leaves access control as it is.
+///
+/// Without this report, the operator would read `nothing to change` as proof that the cluster equals the file. These differences are not errors, because several files may share a cluster.
 fn tell_remaining_access(policy: &Policy, present: &Present, client: &ClientArgs) {
     match (policy.enabled, present.is_enabled) {
         (Some(false), true) => {
@@ -125,6 +124,7 @@ fn tell_remaining_access(policy: &Policy, present: &Present, client: &ClientArgs
     }
 }
 
+/// Executes and prints `changes` in order, and stops at the first one that fails.
 async fn execute_all(
     changes: Vec<Change>,
     logins: &mut Logins<'_>,
@@ -135,6 +135,7 @@ async fn execute_all(
         .iter()
         .rposition(|change| matches!(change, Change::Permit { .. } | Change::Revoke { .. }));
     let mut printed = Ok(());
+
     let mut make = async |change: Change, logins: &mut Logins<'_>| {
         let made = logins.attempt(async |client| execute(change.clone(), client, present).await);
         made.await.inspect_err(|_| {
@@ -143,7 +144,7 @@ async fn execute_all(
             ))
         })?;
 
-        // A closed pipe must not end the run halfway.
+        // If stdout is closed, keep applying the changes, and return the output error at the end.
         if printed.is_ok() {
             printed = report(&change, is_json);
         }
@@ -153,8 +154,7 @@ async fn execute_all(
     for (number, change) in changes.into_iter().enumerate() {
         make(change, logins).await?;
 
-        // If two ranges begin at one key, etcd may add a permission instead of replacing it. Only
-        // ranges that then have too much access are revoked and granted again.
+        // If two ranges begin at the same key, etcd may add a permission instead of replacing the old one. So read the roles again after the last permission change, and revoke and grant again only those ranges that still have too much access.
         if Some(number) == last_permit {
             let policy = logins.policy;
             let roles = read_roles(logins.administrator().await?, policy).await?;
@@ -167,16 +167,17 @@ async fn execute_all(
     printed
 }
 
-/// Makes a change, and avoids users with `no_password`, which silently ignore a later password.
+/// Executes one change, with two special cases that avoid users with `no_password`. The server silently ignores a password that is later set for such a user.
 async fn execute(change: Change, client: &Client, present: &Present) -> Result<(), CliError> {
     match change {
+        // A random password is unusable too, but a later run can replace it.
         Change::AddUser { user, password: None } => {
             let random =
                 generate::<[u8; 32]>(&SystemRandom::new()).expect("the system has randomness");
             let password = Some(Secret(BASE64.encode(random.expose())));
             Change::AddUser { user, password }.execute(client).await
         }
-        // While access control is off, no login can reveal such a user, and no call depends on it.
+        // While access control is off, no login can test whether the user has `no_password`, so delete the user and add it again. That is safe, because no request depends on users then.
         Change::SetPassword { user, password } if !present.is_enabled => {
             Change::DeleteUser { user: user.clone() }.execute(client).await?;
             Change::AddUser { user: user.clone(), password: Some(password) }
@@ -200,15 +201,18 @@ fn report(change: &Change, is_json: bool) -> Result<(), CliError> {
     printer.finish()
 }
 
+/// Reads the users, roles and quotas of the cluster, and tests the policy's passwords by logging in.
 async fn read_cluster(client: &Client, policy: &Policy) -> Result<Present, CliError> {
     let (is_enabled, _) = change::status(client).await?;
     let roles = read_roles(client, policy).await?;
     let mut present = Present { is_enabled, roles, ..Present::default() };
+
     if !policy.quotas.is_empty() {
         let quotas = client.quotas("").await.map_err(quota::explain)?;
         present.quotas =
             quotas.into_iter().map(|quota| (quota.prefix, quota.quota_bytes)).collect();
     }
+
     for name in change::users(client).await? {
         let Some(user) = policy.users.get(&name) else {
             present.unlisted_users.push(name);
@@ -226,6 +230,7 @@ async fn read_cluster(client: &Client, policy: &Policy) -> Result<Present, CliEr
     Ok(present)
 }
 
+/// Returns all roles of the cluster. Reads the permissions only of the roles that `policy` lists.
 async fn read_roles(
     client: &Client,
     policy: &Policy,
@@ -238,14 +243,14 @@ async fn read_roles(
     Ok(roles.into_iter().collect())
 }
 
-/// The ways to log in. A run can change the password or the roles of the one in use.
+/// The client that the run uses as an administrator, and the policy that supplies other credentials. The run may need those, because it can change the password or the roles of its own user.
 struct Logins<'a> {
     policy: &'a Policy,
     current: Client,
 }
 
 impl Logins<'_> {
-    /// Makes a call as the last administrator, and as another one if the run has locked that one out.
+    /// Runs `call` with the current client. If an earlier change has locked that user out, logs in as another administrator and repeats the call.
     async fn attempt(
         &mut self,
         call: impl AsyncFn(&Client) -> Result<(), CliError>,
@@ -260,7 +265,7 @@ impl Logins<'_> {
         }
     }
 
-    /// Returns a client that has the role root now: the last one, or else one of the policy.
+    /// Returns a client whose user has the role root. Keeps the current client if it qualifies, and otherwise tries the passwords of the administrators in the policy, starting with the user root.
     async fn administrator(&mut self) -> Result<&Client, CliError> {
         let Some(refusal) = refusal_of(&self.current).await? else { return Ok(&self.current) };
 
@@ -276,6 +281,7 @@ impl Logins<'_> {
             }
         }
 
+        // No login worked. An unreadable `previous-password-file` may be the cause, so report it now.
         for (_, user) in admins {
             if let Some(Err(problem)) = &user.previous_password {
                 tell(&format!("mokv: {problem}"));
@@ -289,7 +295,7 @@ impl Logins<'_> {
     }
 }
 
-/// Returns the error with which the cluster refuses a client as its administrator.
+/// Tests whether `client` is an administrator by listing the roles. Returns `None` if it is, and otherwise the error with which the cluster rejected the call.
 async fn refusal_of(client: &Client) -> Result<Option<Error>, Error> {
     match change::roles(client).await {
         Ok(_) => Ok(None),
@@ -298,8 +304,7 @@ async fn refusal_of(client: &Client) -> Result<Option<Error>, Error> {
     }
 }
 
-/// Returns whether an error may mean that the caller is no administrator. etcd answers with an invalid request if
-/// the common name of a certificate is no user.
+/// Returns whether `error` may mean that the caller is not an administrator. This includes an invalid request, which is etcd's response if the common name of a client certificate is not a user.
 fn is_refusal(error: &Error) -> bool {
     error.is_unauthenticated()
         || error.is_permission_denied()

@@ -1,4 +1,4 @@
-//! One change of users, roles or quotas, and the calls that make it and read its result.
+//! Describes a single change to users, roles or quotas, and wraps the etcd calls that make such changes and read the access control state.
 
 use std::fmt;
 
@@ -12,11 +12,12 @@ use crate::cli::input::password::Secret;
 use crate::cli::output::escape;
 use crate::cli::quoting::quote;
 
+/// One change to access control or to a quota. Its `Display` form is the line that `mokv auth apply` prints.
 #[derive(Clone, Debug)]
 pub(super) enum Change {
     Enable,
     Disable,
-    /// Without a password, the user can never get one.
+    /// Adds a user. If `password` is `None`, the user gets etcd's `no_password` option, and can never get a password later.
     AddUser {
         user: String,
         password: Option<Secret>,
@@ -42,7 +43,7 @@ pub(super) enum Change {
     DeleteRole {
         role: String,
     },
-    /// Replaces the role's access to the same range.
+    /// Grants a permission to a role. It replaces any access that the role had to the same range.
     Permit {
         role: String,
         permission: Permission,
@@ -141,7 +142,7 @@ async fn set_password(client: &Client, user: &str, password: &Secret) -> Result<
     };
     client.user_change_password(request).await?;
 
-    // The change is made, so the error of a failed login must not say that nothing was changed.
+    // The server accepts a new password for a `no_password` user and ignores it, so test it by logging in. Other login errors are dropped: the password was changed, and their text would claim that nothing was.
     if can_log_in(client, user, password).await == Ok(false) {
         return Err(CliError::Failed(format!(
             "the user {} was made with --no-password, and ignores the password; remove it with \
@@ -152,7 +153,7 @@ async fn set_password(client: &Client, user: &str, password: &Secret) -> Result<
     Ok(())
 }
 
-/// Returns whether the cluster accepts a password. It accepts any while access control is off.
+/// Returns whether the cluster accepts `password` for `user`. While access control is off, it accepts any password.
 pub(super) async fn can_log_in(
     client: &Client,
     user: &str,
@@ -164,10 +165,10 @@ pub(super) async fn can_log_in(
     }
 }
 
-/// Returns whether access control is on, and the revision of the users and roles if the cluster tells it.
+/// Returns whether access control is on, and the auth revision if the cluster reports one.
 pub(super) async fn status(client: &Client) -> Result<(bool, Option<u64>), Error> {
     match client.auth_status(pb::AuthStatusRequest {}).await {
-        // etcd 3.4 lacks the call. No user has an empty name.
+        // etcd 3.4 has no `AuthStatus`. Log in with an empty user name instead: no such user exists, so the login succeeds only while access control is off.
         Err(error) if error.is_unimplemented() => {
             Ok((!can_log_in(client, "", &Secret(String::new())).await?, None))
         }

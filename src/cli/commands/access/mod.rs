@@ -3,10 +3,10 @@
 //! ```text
 //!   verbs        etcdctl's commands, which make one change each
 //!   apply        `auth apply`: logs in, reads the cluster, and executes a plan
-//!   plan         the changes from the cluster's users and roles to those of a file
-//!   policy       reads that file
-//!   place        names the line of a mistake in it
-//!   change       one change and its calls
+//!   plan         computes the changes that make the cluster match a policy file
+//!   policy       parses the policy file
+//!   yaml_path    finds the line of an error in the policy file
+//!   change       one change, and the calls that make it
 //!   permission   ranges of keys, and the access to them
 //! ```
 

@@ -1,4 +1,4 @@
-//! Ranges of keys, and the access that a role has to them.
+//! Defines a role's permission, which is a range of keys and an access level, and converts it to and from etcd's messages.
 
 use std::fmt;
 
@@ -24,14 +24,14 @@ impl Access {
     }
 }
 
-/// The keys of a permission, as in etcd's requests.
+/// The keys that a permission covers, encoded like `key` and `range_end` in etcd's requests.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Range {
     pub(super) key: Bytes,
     pub(super) end: Bytes,
 }
 
-/// The keys that a range has beside its first.
+/// Says how far a range extends from its first key.
 pub(super) enum Extent<'a> {
     One,
     Prefix,
@@ -40,6 +40,7 @@ pub(super) enum Extent<'a> {
 }
 
 impl Range {
+    /// Builds the range that starts at `key`. Fails if it is empty, or if a bound is longer than a key may be.
     pub(super) fn new(key: &str, extent: Extent<'_>) -> Result<Range, String> {
         let keys = match extent {
             Extent::One if key.is_empty() => {

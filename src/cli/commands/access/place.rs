@@ -1,14 +1,15 @@
-//! Names the place of a mistake in a YAML file.
+//! Attaches a location to an error in the YAML file of `mokv auth apply`: the path of keys, and the line number.
 
 use std::fmt::Display;
 
 use crate::cli::config::yaml::{self, Node};
 use crate::cli::quoting::shown;
 
-/// The keys that lead to a value. An item of a list has its number, from 1.
+/// The mapping keys that lead from the top of the file to a value. A list item is identified by its position, counted from 1.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Place(Vec<String>);
 
+/// An error in the policy file, with the path of the value that caused it.
 #[derive(Debug)]
 pub(super) struct Mistake {
     place: Place,
@@ -26,7 +27,7 @@ impl Place {
 }
 
 impl Mistake {
-    /// Returns the line in `text`, the keys and the problem.
+    /// Formats the error as `line N: a.b.c: problem`. Parses the file's `text` again to find the line.
     pub(super) fn describe(self, text: &[u8]) -> String {
         let Mistake { place: Place(keys), problem } = self;
         if keys.is_empty() {
@@ -38,7 +39,7 @@ impl Mistake {
     }
 }
 
-/// Returns the line of the last of `keys` that exists below `node`.
+/// Follows the path `keys` down from `node` as far as it exists, and returns the line of the deepest node that it reaches.
 fn line_of(node: &Node, keys: &[String]) -> Option<usize> {
     let (first, rest) = keys.split_first()?;
     let (start, value) = match node {

@@ -1,7 +1,6 @@
-//! Plans the changes that make a cluster match a policy.
+//! Plans the changes that make a cluster's users, roles and quotas match the policy file of `mokv auth apply`.
 //!
-//! Quotas come first, so that no new team writes without one. All grants precede all revocations, so a user keeps the
-//! access that both states give it. Access control is turned on last. A plan from any state in between leads to the same end.
+//! The order of the changes keeps each intermediate state safe. Quotas come first, so that a new user cannot write before its quota exists. All grants precede all revocations, so a user never loses access that it has both before and after. Access control is turned on last. If a run is interrupted, a new plan from the intermediate state reaches the same result.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,22 +13,23 @@ use super::policy::Policy;
 use crate::cli::quoting::quote;
 use crate::server::ROOT;
 
-/// The state of a cluster, as far as a policy concerns it.
+/// The cluster's current users, roles and quotas, as far as they are needed for a comparison with a policy.
 #[derive(Default)]
 pub(super) struct Present {
     pub(super) is_enabled: bool,
-    /// All roles. Only those of the policy have their permissions.
+    /// All roles of the cluster. The permissions are filled in only for the roles that the policy lists.
     pub(super) roles: BTreeMap<String, Vec<Permission>>,
-    /// The users of the policy that exist, with their roles.
+    /// The users of the policy that already exist in the cluster, with their current roles.
     pub(super) users: BTreeMap<String, BTreeSet<String>>,
-    /// The users that the policy does not name.
+    /// The users of the cluster that the policy does not list.
     pub(super) unlisted_users: Vec<String>,
-    /// The users that have logged in with the password of the policy.
+    /// The users whose password already equals the one in the policy, as a successful login has shown.
     pub(super) verified: BTreeSet<String>,
-    /// The limits by prefix, if the policy has quotas.
+    /// The quotas in bytes, by prefix. They are read only if the policy has quotas.
     pub(super) quotas: BTreeMap<Bytes, u64>,
 }
 
+/// Returns the changes that make the cluster match `policy`, in the order in which they must be executed.
 pub(super) fn plan(policy: &Policy, present: &Present) -> Result<Vec<Change>, Mistake> {
     let (mut grants, mut revocations) = for_roles(policy, &present.roles);
     for (name, wanted) in &policy.users {
@@ -62,9 +62,10 @@ pub(super) fn plan(policy: &Policy, present: &Present) -> Result<Vec<Change>, Mi
         }
     }
 
-    // The caller may lose the role root.
+    // Revoke the role root last: the caller may be one of the users that lose it, and could then make no further change.
     revocations
         .sort_by_key(|change| matches!(change, Change::RevokeRole { role, .. } if role == ROOT));
+
     let quotas = policy
         .quotas
         .iter()
@@ -72,15 +73,16 @@ pub(super) fn plan(policy: &Policy, present: &Present) -> Result<Vec<Change>, Mi
     let quotas = quotas.map(|(prefix, &bytes)| Change::SetQuota { prefix: prefix.clone(), bytes });
     let mut changes = [quotas.collect(), grants, revocations].concat();
 
-    // Users and roles protect nothing while access control is off. Turning it on unasked could lock clients out.
+    // Users and roles protect nothing while access control is off, but turning it on by default could lock clients out. So the file must say which of the two it wants.
     if policy.enabled.is_none() && !present.is_enabled && !policy.has_only_quotas() {
         return Err(Place::default().mistake(
             "access control is off, so all keys would stay open; nothing was changed; add `enabled: true` \
              to turn it on, or `enabled: false` to only prepare the users and roles",
         ));
     }
+
     if policy.enabled == Some(true) && !present.is_enabled {
-        // No call tells whether an unknown password or a certificate would let root in.
+        // No call shows whether root could log in with an unknown password or with a certificate. So access control is turned on only if the file sets root's password.
         if policy.users.get(ROOT).is_none_or(|root| root.password.is_none()) {
             let problem = "root might be locked out; add the user root with a password-file";
             return Err(Place::default().at("enabled").mistake(problem));
@@ -90,7 +92,7 @@ pub(super) fn plan(policy: &Policy, present: &Present) -> Result<Vec<Change>, Mi
     Ok(changes)
 }
 
-/// Returns the changes that add access to roles, and those that remove some.
+/// Returns two lists of changes for the roles of `policy`: those that add access, and those that remove access.
 pub(super) fn for_roles(
     policy: &Policy,
     present: &BTreeMap<String, Vec<Permission>>,
@@ -103,7 +105,7 @@ pub(super) fn for_roles(
         }
         let revoke = |range: &Range| Change::Revoke { role: role.clone(), range: range.clone() };
 
-        // etcd can hold several permissions for one range, and only a revocation removes them all.
+        // etcd can hold several permissions for one range, so collect them all. A grant replaces only one of them; only a revocation removes them all.
         let mut held: BTreeMap<&Range, Vec<Access>> = BTreeMap::new();
         for Permission { access, range } in present.get(role).into_iter().flatten() {
             held.entry(range).or_default().push(*access);
@@ -114,7 +116,9 @@ pub(super) fn for_roles(
                 role: role.clone(),
                 permission: Permission { access, range: range.clone() },
             };
+
             let entries = held.remove(range).unwrap_or_default();
+            // Widen the access to the union of old and new first, and narrow it later with the revocations. A change from read to write thus never leaves the role without access in between.
             let before = entries.iter().copied().reduce(Access::union);
             let both = before.map_or(access, |before| before.union(access));
             if before != Some(both) {
@@ -125,6 +129,8 @@ pub(super) fn for_roles(
                 revocations.push(permit(access));
             }
         }
+
+        // The remaining ranges are not in the policy.
         revocations.extend(held.into_keys().map(revoke));
     }
     (grants, revocations)

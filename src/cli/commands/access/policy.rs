@@ -34,12 +34,12 @@ impl Policy {
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct User {
     pub(super) password: Option<Secret>,
-    /// Serves only to log in. Its file may be unreadable, so an error counts only if no login succeeds.
+    /// The password from `previous-password-file`. It is used only to log in before the new password is set. A failure to read the file is stored here, and reported only if no login succeeds.
     pub(super) previous_password: Option<Result<Secret, String>>,
     pub(super) roles: BTreeSet<String>,
 }
 
-/// Returns the password in the file with this name.
+/// A function that reads a password from the file with the given name.
 type ReadPassword<'a> = &'a dyn Fn(&str) -> Result<Secret, String>;
 
 pub(super) fn parse(text: &[u8], read: ReadPassword<'_>) -> Result<Policy, Mistake> {
@@ -50,10 +50,12 @@ pub(super) fn parse(text: &[u8], read: ReadPassword<'_>) -> Result<Policy, Mista
     if !documents.is_empty() {
         return Err(place.mistake("it has several documents; remove the `---` between them"));
     }
+
     let top = Value { node: &Node::Mapping(top), place };
     let [enabled, roles, users, quotas] = top.fields(["enabled", "roles", "users", "quotas"])?;
 
     let mut policy = Policy { enabled: enabled.map(Value::flag).transpose()?, ..Policy::default() };
+
     for (name, value) in roles.map(Value::entries).transpose()?.unwrap_or_default() {
         if name == ROOT {
             return Err(value
@@ -69,9 +71,11 @@ pub(super) fn parse(text: &[u8], read: ReadPassword<'_>) -> Result<Policy, Mista
         check_role_size(name, role.keys().map(|range| range.key.len() + range.end.len()))
             .map_err(|problem| place.mistake(problem))?;
     }
+
     for (name, value) in users.map(Value::entries).transpose()?.unwrap_or_default() {
         policy.users.insert(name.to_owned(), user(name, value, read)?);
     }
+
     for (prefix, value) in quotas.map(Value::entries).transpose()?.unwrap_or_default() {
         let mistake = |problem| value.place.mistake(problem);
         policy.quotas.insert(
@@ -82,10 +86,10 @@ pub(super) fn parse(text: &[u8], read: ReadPassword<'_>) -> Result<Policy, Mista
     Ok(policy)
 }
 
-/// Checks the text of a file, and reads no password.
+/// Validates the text of a policy file, without reading any password file.
 ///
 /// # Errors
-/// Returns the first mistake, with its place.
+/// Returns the first error, with its line and its path in the file.
 #[cfg(any(test, feature = "fuzz"))]
 pub fn check(text: &[u8]) -> Result<(), String> {
     let parsed = parse(text, &|name| Ok(Secret(name.to_owned())));
@@ -137,14 +141,14 @@ fn user(name: &str, value: Value<'_>, read: ReadPassword<'_>) -> Result<User, Mi
     Ok(user)
 }
 
-/// A part of the file.
+/// A node of the YAML file, together with its path for error messages.
 struct Value<'a> {
     node: &'a Node,
     place: Place,
 }
 
 impl<'a> Value<'a> {
-    /// Returns a scalar as it is written. A missing one is no empty text: as a prefix, that is all keys.
+    /// Returns a scalar exactly as it is written. A missing value is an error and not an empty string, because an empty prefix would cover all keys.
     fn text(&self) -> Result<&'a str, Mistake> {
         let is_special_space = |last: char| last.is_whitespace() && !last.is_ascii();
         match self.node {
@@ -164,7 +168,7 @@ impl<'a> Value<'a> {
         }
     }
 
-    /// Returns the items of a list. A single one needs no brackets.
+    /// Returns the items of a list. A value that is not a list counts as a list of one item, and a missing value as an empty list.
     fn items(self) -> Vec<Value<'a>> {
         match self.node {
             Node::Scalar(Scalar { kind: Type::Null, .. }) => Vec::new(),
@@ -176,6 +180,7 @@ impl<'a> Value<'a> {
         }
     }
 
+    /// Returns the entries of a mapping by name. Rejects a name that is empty, too long or repeated.
     fn entries(self) -> Result<BTreeMap<&'a str, Value<'a>>, Mistake> {
         let mapping = match self.node {
             Node::Mapping(mapping) => mapping,
@@ -201,7 +206,7 @@ impl<'a> Value<'a> {
         Ok(entries)
     }
 
-    /// Returns the values of these keys, and refuses any other.
+    /// Returns the value of each field in `names`, in that order. Fails if the mapping has any other field.
     fn fields<const N: usize>(self, names: [&str; N]) -> Result<[Option<Value<'a>>; N], Mistake> {
         let mut entries = self.entries()?;
         let fields = names.map(|name| entries.remove(name));

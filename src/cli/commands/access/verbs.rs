@@ -1,4 +1,4 @@
-//! The commands for single users and roles, with etcdctl's verbs, arguments and confirmations.
+//! Implements `mokv user`, `mokv role` and `mokv auth`. The subcommands that make a single change use the same verbs, arguments and confirmation messages as etcdctl.
 
 use std::io::{self, IsTerminal};
 use std::path::PathBuf;
@@ -185,6 +185,7 @@ pub(crate) struct RangeArgs {
 }
 
 impl NewPassword {
+    /// Reads the new password from a flag, a file, stdin or a terminal prompt, in this order of precedence.
     fn read(self, user: &str) -> Result<Secret, String> {
         if let Some(Secret(given)) = self.new_user_password {
             return password::check_new(given);
@@ -229,7 +230,7 @@ pub(crate) fn user(command: UserCommand) -> Result<(), CliError> {
                 }
                 _ => (&*name, Some(new.read(&name))),
             };
-            // The server's refusal of an empty name reads as one of the caller's login.
+            // Check for an empty name here. The server rejects it with an error that reads as if the caller's own login had failed.
             if user.is_empty() {
                 return Err(CliError::Usage("the name of the new user is empty".to_owned()));
             }
@@ -272,7 +273,7 @@ pub(crate) fn role(command: RoleCommand) -> Result<(), CliError> {
         }
         RoleCommand::List(client) => print_names(&client, "ROLE", change::roles),
         RoleCommand::GrantPermission { role, access, keys, client } => {
-            // An unset variable must not open all keys to the role.
+            // Reject an empty key. It usually comes from an unset shell variable, and with `--prefix` it would grant access to all keys.
             if keys.key.as_deref() == Some("") {
                 let grant = client.advice("role grant-permission").operand(&role);
                 let all = grant.operand(access.to_string()).flag("all");
@@ -309,7 +310,7 @@ pub(crate) fn auth(command: &AuthCommand) -> Result<(), CliError> {
     }
 }
 
-/// Makes a change, and confirms it.
+/// Executes `change`, and prints etcdctl's confirmation message or, with `-o json`, the change.
 fn make(args: &ClientArgs, change: Change) -> Result<(), CliError> {
     args.run(|client| async move {
         if let Change::Enable = change {
@@ -326,7 +327,7 @@ fn make(args: &ClientArgs, change: Change) -> Result<(), CliError> {
     })
 }
 
-/// Gives the user root its role, as `etcdctl auth enable` does.
+/// Grants the role root to the user root, as `etcdctl auth enable` does. Fails if that user does not exist.
 async fn prepare_root(client: &Client, args: &ClientArgs) -> Result<(), CliError> {
     if !change::users(client).await?.iter().any(|user| user == ROOT) {
         let add = args.advice("user add").operand(ROOT);
@@ -373,7 +374,7 @@ fn print_permissions(
         let mut rows = Vec::new();
         let mut objects = Vec::new();
         for role in read_roles(&client).await? {
-            // The role root has all keys, and need not exist.
+            // The role root always has access to all keys, and the cluster need not store it, so it is not looked up.
             let permissions = if role == ROOT {
                 let range = Range::new("", Extent::Prefix).expect("it is a valid range");
                 vec![Permission { access: Access::Readwrite, range }]

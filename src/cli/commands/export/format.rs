@@ -1,7 +1,6 @@
-//! The formats of an import: the JSON Lines of `mokv export`, Consul's array, and the output of etcdctl.
+//! Defines the lines that `mokv export` writes, and parses the three formats that `mokv import` reads: those JSON Lines, the array of `consul kv export`, and the JSON output of `etcdctl get`.
 //!
-//! The start of each line shows its format, so files may be joined. The reader holds one line or one entry at a time.
-//! It guesses no encoding: where a value may be text or base64, the error says how to convert either.
+//! The reader detects the format from the start of each line, so files of different formats may be concatenated. It holds only one line or one entry in memory at a time. It never guesses an encoding: if a value could be text or base64, it fails, and the error says how to convert the file in either case.
 
 mod consul;
 mod etcdctl;
@@ -30,13 +29,13 @@ use consul::Consul;
 pub(super) use keys::{ExportedKey, each_key};
 use scanner::Scanner;
 
-/// More than the longest key and value, with each byte escaped as `\u0000`.
+/// The maximum length of an input line. It fits the longest key and value even if every byte is escaped as `\u0000`.
 const MAX_LINE_BYTES: usize = 6 * (MAX_KEY_BYTES + MAX_STORED_BYTES) + 1024;
 /// The longest time to live that servers grant.
 const MAX_TTL_SECONDS: u64 = 9_000_000_000;
 const GOOD_LINE: &str = r#"write one {"key":"TEXT","value":"TEXT"} on each line, with "encoding":"base64" if the value is base64"#;
 
-/// A key of an import.
+/// One key to import, with its value and the expiry of its lease, if it has one.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Entry {
     pub(super) key: Bytes,
@@ -47,13 +46,13 @@ pub struct Entry {
 /// The lease of an exported key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::cli::commands) struct Expiry {
-    /// The id in the cluster of the export. Keys with the same one expire together.
+    /// The lease id in the cluster that was exported. Keys with the same id must expire together.
     pub(super) lease: i64,
     /// The time that the lease had left, or 0 if it had ended.
     pub(super) seconds: u64,
 }
 
-/// One line. Unknown fields are refused: etcdctl's JSON has `key` and `value` too, but in base64.
+/// One line of an export. Unknown fields are rejected: etcdctl's JSON also has `key` and `value`, but in base64, which would otherwise be imported as text.
 #[derive(Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub(in crate::cli::commands) struct Line<Revision, Value = String> {
@@ -62,7 +61,7 @@ pub(in crate::cli::commands) struct Line<Revision, Value = String> {
     key_encoding: Option<Encoding>,
     value: Value,
     encoding: Option<Encoding>,
-    /// An import skips it, in whatever form other tools have left it.
+    /// The key's `mod_revision`. An import ignores it, and accepts any JSON type here, because other tools may have converted it.
     revision: Option<Revision>,
     #[serde(skip_serializing_if = "Option::is_none")]
     lease: Option<String>,
@@ -78,22 +77,23 @@ enum Encoding {
     Base64,
 }
 
-/// The keys and values of an import. An error names its line; the caller must stop at the first.
+/// An iterator over the entries in the input of an import. Each error names its line. The caller must stop at the first error.
 pub struct Pairs<'a> {
     input: Scanner<'a>,
     within: Within,
     consul: Consul,
-    /// The keys of etcdctl that were skipped for their lease.
+    /// Counts the keys in etcdctl's output that were skipped because they have a lease.
     leased: Tally,
 }
 
+/// The kind of input that the reader is currently inside.
 enum Within {
     Lines,
     Array { is_first: bool },
     Response(etcdctl::Response),
 }
 
-/// The first of some keys, and their number.
+/// Counts keys for a message, and keeps the first key as an example.
 #[derive(Default)]
 struct Tally(Option<(Bytes, u64)>);
 
@@ -124,19 +124,20 @@ impl Line<i64> {
 }
 
 impl<'a> Pairs<'a> {
-    /// Reads UTF-8, or UTF-16 with a byte order mark.
+    /// Creates a reader for `input`, which is UTF-8, or UTF-16 with a byte order mark.
     pub fn new(input: impl Read + 'a) -> Pairs<'a> {
         let (consul, leased) = Default::default();
         Pairs { input: Scanner::new(input), within: Within::Lines, consul, leased }
     }
 
-    /// Describes what the input so far had beside the returned keys and values.
+    /// Returns a message for each kind of data that the reader has dropped so far, such as Consul's flags or etcdctl's keys with a lease.
     pub(super) fn dropped(&self) -> impl Iterator<Item = String> {
         let leased = self.leased.describe();
         let reason = "etcdctl's output does not say when a lease ends";
         self.consul.dropped().chain(leased.map(|keys| format!("{keys}: {reason}")))
     }
 
+    /// Returns the next entry in any of the formats, or `None` at the end of the input.
     fn read_pair(&mut self) -> Result<Option<Entry>, String> {
         loop {
             match &mut self.within {
@@ -169,7 +170,7 @@ impl<'a> Pairs<'a> {
         }
     }
 
-    /// Returns `None` for a comment, and for the start of a response, whose first field it takes.
+    /// Reads and parses one line. Returns `None` for a comment. Also returns `None` if the line begins a response of etcdctl; it then consumes the name of the first field, and switches to that format.
     fn read_line(&mut self) -> Result<Option<Entry>, String> {
         let mut line = Vec::new();
         let number = self.input.line;
@@ -180,6 +181,7 @@ impl<'a> Pairs<'a> {
                 self.within = Within::Response(etcdctl::Response::new(name.trim_matches('"')));
                 return Ok(None);
             }
+
             if self.input.line != number {
                 self.input.line = number;
                 return Err(unfinished());
@@ -229,9 +231,9 @@ fn not_consul(cause: String) -> String {
     format!("{cause}; give an array as `consul kv export` writes it, or {GOOD_LINE}")
 }
 
-/// Returns the text of a line, or `None` if it is empty or a comment.
+/// Returns a line without its byte order mark, surrounding white space and trailing comma, or `None` if it is empty or a comment.
 fn content_of(line: &str) -> Option<&str> {
-    // Joined files have a byte order mark each.
+    // In concatenated files, a byte order mark can appear at the start of any line.
     let line = line.trim_start_matches('\u{feff}').trim().trim_end_matches(',');
     let is_blank = line.is_empty() || line.starts_with('#') || line.starts_with("//");
     if is_blank { None } else { Some(line) }
@@ -264,7 +266,7 @@ fn parse(line: &str) -> Result<Option<Entry>, String> {
     Ok(Some(Entry { expiry, ..entry }))
 }
 
-/// Explains why a line is invalid. Dropping the unknown fields of etcd or Consul would store their base64 as text.
+/// Returns the error message for a line that failed to parse. A line with the fields of etcd or Consul gets specific advice: a user who merely removed the unknown fields would import the base64 values as text.
 fn refusal(line: &str, error: &serde_json::Error) -> String {
     let fields: BTreeMap<String, IgnoredAny> = serde_json::from_str(line).unwrap_or_default();
     let has = |name: &str| fields.keys().any(|field| field.eq_ignore_ascii_case(name));
@@ -279,6 +281,7 @@ fn refusal(line: &str, error: &serde_json::Error) -> String {
     }
 }
 
+/// Returns an entry without a lease. Fails if no server would accept the size of the key or the value.
 fn checked(key: Bytes, value: Bytes) -> Result<Entry, String> {
     if !(1..=MAX_KEY_BYTES).contains(&key.len()) {
         return Err(format!("the key has {} bytes; give 1 to {MAX_KEY_BYTES}", key.len()));
@@ -299,7 +302,7 @@ fn encode(bytes: &[u8]) -> (String, Encoding) {
 fn decode(mut text: String, encoding: Option<Encoding>) -> Result<Bytes, String> {
     match encoding {
         Some(Encoding::Base64) => {
-            // The command `base64` breaks its lines.
+            // The `base64` command wraps its output, so remove the line breaks.
             text.retain(|it| !matches!(it, '\r' | '\n'));
             BASE64.decode(text).map(Bytes::from).map_err(|error| format!("invalid base64: {error}"))
         }

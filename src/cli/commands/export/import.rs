@@ -1,4 +1,4 @@
-//! Writes the keys of an export: `mokv import`.
+//! Writes the keys of an export file into a cluster, in batches of one transaction each: `mokv import`.
 
 mod present;
 
@@ -70,10 +70,10 @@ pub(crate) struct ImportArgs {
     client: ClientArgs,
 }
 
-/// The batches that are read ahead of the writes.
+/// The number of batches that the reader thread may parse ahead of the writes.
 const READ_AHEAD: usize = 2;
 
-/// The entries of one transaction, by their keys. A transaction may put a key only once.
+/// The entries of one transaction, by key. It is a map because a transaction may put each key only once.
 type Batch<'a> = BTreeMap<&'a Bytes, &'a Entry>;
 
 /// The state that the batches of an import share.
@@ -82,21 +82,22 @@ struct Import<'a> {
     bar: ProgressBar,
     leases: Successors,
     comparer: Comparer,
-    /// The sum of the batches that are done.
+    /// The sum of the counts of all completed batches.
     done: Cell<Counts>,
     has_told_denial: Cell<bool>,
 }
 
 #[derive(Clone, Copy, Default)]
 struct Counts {
+    /// All processed entries, including the skipped ones.
     entries: u64,
-    /// The entries that were skipped because their key has a value, and they may not overwrite it.
+    /// The entries that were skipped because their key exists and they may not overwrite it.
     skipped: u64,
-    /// The entries with a lease that were skipped because the user cannot read whether their key has a value.
+    /// The entries with a lease that were skipped because the user lacks the permission to check whether their key exists.
     unreadable: u64,
     /// The entries that were skipped because their lease has ended.
     expired: u64,
-    /// The keys that have their value already, and a lease.
+    /// The keys that already had the imported value and a lease. They are not written, so they keep that lease.
     kept_leases: u64,
 }
 
@@ -111,13 +112,13 @@ impl Counts {
         }
     }
 
-    /// Returns the number of written and equal keys.
+    /// Returns the number of keys that were written, or that already had the imported value.
     fn keys(self) -> u64 {
         self.entries - self.skipped - self.unreadable - self.expired
     }
 }
 
-/// Returns the error for a regular file with a line that cannot be read. The file may be of another kind altogether.
+/// Returns the error for a regular file that has an invalid line. If the file is really a backup or a packed file, the error says that instead of describing the line.
 fn refusal(path: &Path, problem: String) -> CliError {
     if is_backup(path) {
         let advice = Advice::local("export").option("from", path);
@@ -131,6 +132,7 @@ pub(crate) fn import(args: &ImportArgs) -> Result<(), CliError> {
     let is_stdin = args.file == Path::new("-");
     let path = if is_stdin { Path::new("stdin") } else { &args.file };
     let wrong = |problem: String| about(path, problem);
+
     let mut count = None;
     let mut largest = Entry::default();
     let input: Box<dyn Read + Send> = if is_stdin {
@@ -138,6 +140,7 @@ pub(crate) fn import(args: &ImportArgs) -> Result<(), CliError> {
         Box::new(io::stdin())
     } else {
         let mut file = File::open(path).map_err(|error| about(path, error))?;
+        // Parse a regular file completely before the first write, so that an invalid line or an oversized value changes nothing. A pipe can be read only once.
         if path.is_file() {
             for entry in Pairs::new(&file) {
                 let entry = entry.map_err(|problem| refusal(path, problem));
@@ -157,6 +160,7 @@ pub(crate) fn import(args: &ImportArgs) -> Result<(), CliError> {
         done: Cell::default(),
         has_told_denial: Cell::new(false),
     };
+
     let (dropping, dropped) = watch::channel(Vec::new());
     let stored = args.client.run(async |client| {
         check_size(&client, largest, args.if_absent).await?;
@@ -178,8 +182,9 @@ pub(crate) fn import(args: &ImportArgs) -> Result<(), CliError> {
     import.print()
 }
 
-/// Reads the input on a thread, because a silent pipe must not keep the calls in flight from their answers.
-/// `dropped` gets what the input so far had beside its entries.
+/// Parses the input on its own thread, and returns the stream of its batches. A blocking read from an idle pipe would otherwise keep the runtime from handling the responses in flight.
+///
+/// After each batch, `dropped` receives the descriptions of all data that the parser has dropped so far.
 fn read_batches(
     input: impl Read + Send + 'static,
     dropped: watch::Sender<Vec<String>>,
@@ -194,6 +199,7 @@ fn read_batches(
             let batch = batches.next();
             dropped.send_replace(pairs.borrow().dropped().collect());
 
+            // A parse error ends the iterator early. Send the error in place of the batch that it cut short.
             let Some(batch) = problem.take().map(Err).or(batch.map(Ok)) else { return };
             if sender.blocking_send(batch).is_err() {
                 return;
@@ -203,8 +209,7 @@ fn read_batches(
     stream::poll_fn(move |cx| receiver.poll_recv(cx))
 }
 
-/// Refuses `/dev/null`, which is the stdin of cron jobs and of `docker exec` without `-i`. An empty pipe
-/// or file may be the export of no keys.
+/// Fails if stdin is a device such as `/dev/null`, as it is in cron jobs and in `docker exec` without `-i`. The import would otherwise succeed without any key. An empty pipe or file is accepted, because it may be an export of zero keys.
 fn check_stdin() -> Result<(), CliError> {
     let stdin = io::stdin();
     if stdin.is_terminal() {
@@ -218,7 +223,7 @@ fn check_stdin() -> Result<(), CliError> {
 }
 
 impl Import<'_> {
-    /// Writes some entries in one transaction, and counts them if that succeeds.
+    /// Imports `entries` with one write transaction, and adds them to the totals if that succeeds. Leaves out the keys that already have their value, or that must not be overwritten.
     async fn store(
         &self,
         client: &Client,
@@ -235,7 +240,7 @@ impl Import<'_> {
             }
         }
 
-        // Without leases, the compares of `--if-absent` decide alone.
+        // Find out which keys exist. With `--if-absent` and no leases, that is unnecessary: the compare on each put skips an existing key.
         let mut present = Vec::new();
         if !self.args.if_absent || batch.values().any(|entry| entry.expiry.is_some()) {
             match present::find(client, &batch).await? {
@@ -245,13 +250,13 @@ impl Import<'_> {
             }
         }
         stopwatch.lap();
+
         if !self.args.if_absent {
             self.comparer.compare(client, &batch, &mut present).await?;
             stopwatch.lap();
         }
 
-        // A put of an equal value would take a lock from its holder's lease. A line that its compare would skip
-        // must not leave a lease without keys.
+        // Remove the entries that need no write. Putting an equal value would detach a lock's key from its holder's lease. An entry that may not overwrite its key is removed too, or the import would grant a lease that no key uses.
         for pair in &present {
             let Some(entry) = batch.get(&pair.key) else { continue };
             if pair.is_equal {
@@ -263,6 +268,7 @@ impl Import<'_> {
             }
             batch.remove(&pair.key);
         }
+
         self.write(client, &mut batch, &mut counts, stopwatch).await?;
         self.done.update(|done| done.plus(counts));
         self.bar.inc(counts.entries);
@@ -273,8 +279,7 @@ impl Import<'_> {
         Ok(())
     }
 
-    /// Removes the entries with a lease whose keys the user may not read, and returns their number. Their compares
-    /// would fail the whole batch.
+    /// Removes the entries with a lease whose keys the user may not read, and returns their number. The put of such an entry is guarded by a compare, which needs read permission, so the server would reject the whole batch.
     async fn drop_unreadable(&self, client: &Client, batch: &mut Batch<'_>) -> Result<u64, Error> {
         if !self.has_told_denial.replace(true) {
             self.warn("this user may not read all these keys, so equal ones are written too, and lose any lease");
@@ -290,7 +295,7 @@ impl Import<'_> {
         Ok((count - batch.len()) as u64)
     }
 
-    /// Writes a batch, and removes from it the entries whose lease has ended.
+    /// Grants the leases that `batch` needs, and writes it in one transaction. Removes the entries whose lease has ended.
     async fn write(
         &self,
         client: &Client,
@@ -313,7 +318,7 @@ impl Import<'_> {
                 .values()
                 .filter_map(|entry| Some(put(entry, self.leases.of(entry)?, self.args.if_absent)));
             match client.txn(TxnRequest { success: puts.collect(), ..TxnRequest::new() }).await {
-                // The lease of an earlier batch may have expired since.
+                // A lease that was granted for an earlier batch may have expired since. Find it, and retry without its entries.
                 Err(error) if error.is_not_found() => {
                     if !self.leases.find_ended(client, batch.values().copied()).await? {
                         return Err(error);
@@ -358,13 +363,12 @@ impl Import<'_> {
     }
 }
 
-/// Returns whether an entry may replace a value. The key of an exported lock or registration may have a new holder,
-/// and would expire although that holder renews its lease.
+/// Returns whether an entry may overwrite an existing key. An entry with a lease never may: the exported lock or registration may have a new holder, whose key would move to the imported lease and expire although the holder keeps renewing its own.
 fn overwrites(entry: &Entry, if_absent: bool) -> bool {
     !if_absent && entry.expiry.is_none()
 }
 
-/// Returns the put of an entry. A compare guards one that may not overwrite, since a key can appear after its read.
+/// Returns the operation that writes `entry`. If the entry may not overwrite, the put is guarded by a compare, because another client can create the key after the import has checked it.
 fn put(entry: &Entry, lease: i64, if_absent: bool) -> RequestOp {
     let put = PutRequest::new(&entry.key, entry.value.clone()).lease(lease);
     if overwrites(entry, if_absent) {
@@ -373,14 +377,14 @@ fn put(entry: &Entry, lease: i64, if_absent: bool) -> RequestOp {
     TxnRequest::new().when(Compare::absent(&entry.key)).then(put).into()
 }
 
-/// Fails if the servers refuse a large entry. They do not state their limit, so it goes into a branch that never runs.
+/// Fails if `entry` is too large for the servers. They do not publish their limit, so this sends the put in the failure branch of a transaction without compares, where it never runs.
 async fn check_size(client: &Client, entry: Entry, if_absent: bool) -> Result<(), Error> {
     if entry.bytes() <= BATCH_BYTES {
         return Ok(());
     }
     let failure = vec![put(&entry, 0, if_absent)];
     let tried = client.txn(TxnRequest { failure, ..TxnRequest::new() }).await;
-    // The import itself skips a leased key that the user may not read.
+    // A denied permission is not an error here: the import skips an entry with a lease if the user may not read its key.
     if entry.expiry.is_some() && tried.as_ref().is_err_and(Error::is_permission_denied) {
         return Ok(());
     }

@@ -1,7 +1,7 @@
-//! Carries the expiry of keys from an export to an import. Without it, a lock would be held for ever.
+//! Carries the expiry of keys over from an export to an import. The export records the remaining time of each lease, and the import grants a new lease for that time. Without this, an imported lock would be held forever.
 //!
 //! ```text
-//!   lease 7 with 20 s left ── TimesLeft ──> "lease":"7","ttl":20 ── Successors ──> a new lease of 20 s
+//!   lease 7 with 20 s left ── export ──> "lease":"7","ttl":20 ── import ──> a new lease of 20 s
 //! ```
 
 use std::cell::RefCell;
@@ -15,15 +15,15 @@ use tokio::sync::OnceCell;
 use super::format::{Entry, Expiry};
 use crate::cli::commands::flight::Calls;
 
-/// The time of a page up to which the next one is read during the questions about leases. On a slower link, each
-/// would wait behind the other until its try is abandoned.
+/// If a page arrived within this time, the export prefetches the next page while it looks up leases. On a slower link, the page and the lookups would delay each other until their attempts time out.
 const QUICK_PAGE: Duration = Duration::from_millis(150);
 
-/// The seconds that leases had left when an export first met them, by their ids.
+/// Looks up and caches the remaining time of each lease, at the point where an export first sees it.
 #[derive(Default)]
 pub(in crate::cli::commands) struct TimesLeft {
+    /// The remaining seconds, by lease id.
     seconds: BTreeMap<i64, u64>,
-    /// The page that was read during the last questions.
+    /// The next page, if it was fetched during the lease lookups for the previous one.
     ahead: Option<TimedPage>,
     calls: Calls,
 }
@@ -36,16 +36,16 @@ async fn read_timed(pages: &mut Pages) -> TimedPage {
     (pages.next().await, began.elapsed())
 }
 
-/// The leases that an import has granted, by the exported ids. One that has ended is `None`.
+/// The leases that an import has granted in place of the exported ones.
 #[derive(Default)]
 pub(super) struct Successors {
-    /// Batches in flight that share an exported lease wait for one grant.
+    /// Maps an exported lease id to the new id, or to `None` if the lease has ended. The `OnceCell` makes concurrent batches that need the same lease wait for a single grant.
     granted: RefCell<BTreeMap<i64, Rc<OnceCell<Option<i64>>>>>,
     calls: Calls,
 }
 
 impl TimesLeft {
-    /// Returns the next page, once the leases of its keys are known. On a fast link, reads the page after it meanwhile.
+    /// Returns the next page of keys, after looking up the remaining time of their leases. On a fast link, it prefetches the following page during those lookups.
     pub(in crate::cli::commands) async fn next_page(
         &mut self,
         client: &Client,
@@ -77,7 +77,7 @@ impl TimesLeft {
 }
 
 impl Successors {
-    /// Grants a lease for each exported one that these entries are the first to need.
+    /// Grants a new lease for each exported lease of `entries` that has none yet.
     pub(super) async fn grant(
         &self,
         client: &Client,
@@ -100,13 +100,13 @@ impl Successors {
         self.calls.each(needed, grant_once).await.map(drop)
     }
 
-    /// Returns the lease for the put of an entry, which is 0 for a permanent key, or `None` if it has ended.
+    /// Returns the lease id for the put of `entry`: 0 for a key without a lease, or `None` if its lease has ended. Call [`Successors::grant`] for the entry first.
     pub(super) fn of(&self, entry: &Entry) -> Option<i64> {
         let Some(expiry) = entry.expiry else { return Some(0) };
         *self.granted.borrow()[&expiry.lease].get().expect("the lease was granted")
     }
 
-    /// Notes which leases of these entries have ended since their grant. Returns whether any has.
+    /// Asks the cluster which of the new leases of `entries` have ended since their grant, and marks them. Returns whether any entry's lease has ended.
     pub(super) async fn find_ended(
         &self,
         client: &Client,
@@ -121,15 +121,15 @@ impl Successors {
         };
         self.calls.each(BTreeMap::from_iter(granted), check).await?;
 
-        // Another batch may have found it first.
+        // Check the map and not just the responses above: a concurrent batch may have marked the lease first.
         Ok(entries.any(|entry| self.of(entry).is_none()))
     }
 }
 
-/// Returns 0 only for a lease that has ended. Servers round down.
+/// Returns the remaining seconds of a lease, or 0 if it has ended. Servers round down, so a live lease is reported with at least 1 second.
 pub(in crate::cli::commands) async fn seconds_left(client: &Client, id: i64) -> Result<u64, Error> {
     match client.time_to_live(id, false).await {
-        // A new leader extends each lease beyond its time to live.
+        // A new leader extends every lease beyond its granted time to live, so cap the result at that.
         Ok(lease) => Ok(lease.ttl.min(lease.granted_ttl).max(1).cast_unsigned()),
         Err(error) if error.is_not_found() => Ok(0),
         Err(error) => Err(error),

@@ -1,7 +1,6 @@
-//! Compares an export with the file that it replaces, and finds the signs from which a [`Verdict`] follows.
+//! Compares a new export with the old file that it replaces, and decides whether that file is overwritten or set aside ([`Verdict`]). This keeps a scheduled export from destroying the last good copy after the cluster has lost its data.
 //!
-//! The old file is read once, a line at a time. The comparison holds eight bytes for each new key, and a few of
-//! the missing keys.
+//! The old file is read once, a line at a time. The comparison holds an 8-byte hash of each new key, and a small sample of the keys that are missing from the new export.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -20,35 +19,37 @@ use crate::cli::client::Connector;
 use crate::cli::file::{Shortfall, Verdict, previous_of};
 use crate::cli::packing;
 
-/// The most missing keys that are looked up in the cluster's history. A list of all could take as long as the export.
+/// The maximum number of missing keys that are looked up in the cluster's history to detect a rollback. Looking up all of them could take as long as the export itself.
 const MAX_SAMPLE_KEYS: usize = 16;
 
-/// The source of an export, which may show that it has lost the old keys.
+/// Where an export read its keys. This determines how to check whether the source has lost data.
 pub(super) enum Origin {
     Cluster(Box<Connector>),
     /// A backup or an archive that ends at this revision.
     Saved(u64),
-    /// An earlier point of an archive, which says nothing about later ones.
+    /// A point of an archive that the user chose with `--at`. It is expected to lack later keys, so it cannot prove a loss.
     Past,
 }
 
-/// The keys of the new export.
+/// The hashes of all keys in the new export, for testing which old keys are missing from it.
 #[derive(Default)]
 pub(super) struct NewKeys {
     hashes: Vec<u64>,
     has_unleased: bool,
 }
 
-/// The facts about the old file.
+/// The result of comparing the keys in the old file with those of the new export.
 #[derive(Default)]
 struct Comparison {
+    /// Counts all keys of the old file, and those that the new export lacks.
     all: Shortfall,
+    /// The same counts, for only the keys without a lease.
     unleased: Shortfall,
-    /// The number of keys without a lease that the prefix excludes.
+    /// The number of old keys without a lease that do not have the prefix of the new export.
     outside: u64,
-    /// The highest revision in the file. The cluster had all of its keys then.
+    /// The highest revision in the old file. At that revision, the cluster had all keys of the file.
     revision: u64,
-    /// The newest missing keys that have the prefix and no lease, with their revisions. A rollback loses these first.
+    /// The most recently written keys that are missing from the new export, with their revisions. Only keys with the prefix and without a lease are included. The newest are sampled because a rollback loses them first.
     sample: BTreeSet<(u64, Bytes)>,
 }
 
@@ -58,7 +59,7 @@ impl NewKeys {
         self.has_unleased |= pair.lease == 0;
     }
 
-    /// Prepares the lookups, after the last key.
+    /// Sorts the hashes for binary search. Call it after adding the last key.
     pub(super) fn sorted(mut self) -> NewKeys {
         self.hashes.sort_unstable();
         self
@@ -85,7 +86,7 @@ pub(super) fn judge(old: &Path, new: &NewKeys, prefix: &str, origin: &Origin) ->
     let previous = || File::open(previous_of(old)).ok();
     match File::open(old).and_then(|file| judge_lines(file, previous, new, prefix, origin)) {
         Ok(verdict) => verdict,
-        // Another export has just renamed it.
+        // A concurrent export has just renamed the old file, so there is nothing to keep.
         Err(error) if error.kind() == io::ErrorKind::NotFound => Verdict::Overwrite,
         Err(error) => Verdict::Keep(format!("it may be an export, but cannot be read: {error}")),
     }
@@ -95,6 +96,7 @@ pub(super) fn is_backup(path: &Path) -> bool {
     File::open(path).is_ok_and(|file| Label::read(file).is_ok())
 }
 
+/// Decides what happens to the old file from its lines. `previous` opens `FILE.previous`, if that exists.
 fn judge_lines<R: Read>(
     old: R,
     previous: impl FnOnce() -> Option<R>,
@@ -104,15 +106,14 @@ fn judge_lines<R: Read>(
 ) -> io::Result<Verdict> {
     let (comparison, other_lines) = Comparison::of(old, new, prefix)?;
 
-    // The file may have keys in another format, such as Consul's.
+    // Lines that cannot be parsed may be keys in another format, such as Consul's. Do not replace them by an export that has no permanent key.
     if other_lines > 0 && !new.has_unleased {
         let which = if new.hashes.is_empty() { "" } else { " without a lease" };
         let reason = format!("the new export has no keys{which}; check the prefix and the cluster");
         return Ok(Verdict::Keep(reason));
     }
 
-    // Locks and registrations change their names all the time. The doubt that this raises must not displace the last
-    // file with the lasting keys.
+    // Locks and registrations change their names all the time, so a file of mostly leased keys raises a warning on every run. Suppress that warning if `FILE.previous` holds permanent keys that are mostly missing now. Otherwise the old file would replace the last copy of those keys.
     let has_lasting_keys =
         |file| Comparison::of(file, new, prefix).is_ok_and(|(found, _)| found.unleased.is_most());
     let doubt = comparison
@@ -122,7 +123,7 @@ fn judge_lines<R: Read>(
 }
 
 impl Comparison {
-    /// Reads a file. Also returns the number of its lines that are not those of an export.
+    /// Compares `file` with the new export. Also returns the number of its lines that are not export lines.
     fn of(file: impl Read, new: &NewKeys, prefix: &str) -> io::Result<(Comparison, u64)> {
         let mut comparison = Comparison::default();
         let other_lines = each_key(file, |line| comparison.add(line, new, prefix))?;
@@ -148,8 +149,9 @@ impl Comparison {
         }
     }
 
+    /// Returns a warning if the new export lacks over half of the old keys.
     fn doubt(&self) -> Option<String> {
-        // Many locks that have come back must not hide the loss of a few settings.
+        // Check the keys without a lease separately, so that many locks that exist again cannot hide the loss of a few settings.
         let (Shortfall { missing, all }, which) = if self.all.is_most() {
             (self.all, "")
         } else if self.unleased.is_most() {
@@ -160,6 +162,7 @@ impl Comparison {
         Some(format!("the new export lacks {missing} of its {all} keys{which}"))
     }
 
+    /// Returns a reason to keep the old file permanently: most of its keys without a lease are missing, and the cause is a wrong prefix or a rollback of the source, not ordinary deletes.
     fn proof_of_loss(&self, origin: &Origin) -> Option<String> {
         if !self.unleased.is_most() {
             return None;
@@ -180,7 +183,7 @@ impl Comparison {
         }
     }
 
-    /// Applies the rule of the client's mirrors to each key of the sample. An error proves nothing.
+    /// Returns whether the cluster was rolled back to before the old file. For each sampled key, the client's `Mirror` checks whether the cluster's history still agrees that the key existed at the file's revision. Any other error counts as no rollback.
     fn finds_rollback(&self, connector: &Connector) -> bool {
         let is_lost = async |client: &Client, key: &Bytes| {
             let mut mirror = client.mirror(key).after(self.revision, [key.clone()]);

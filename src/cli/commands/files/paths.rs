@@ -1,28 +1,30 @@
-//! Maps the keys below a prefix to the paths below a directory.
+//! Maps the keys below a prefix to the file paths below a directory, and validates those paths, for `mokv push` and `mokv pull`.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use mokv_client::{Client, Error, KeyValue, Keys, RangeRequest};
 
-/// The longest name in Linux's file systems.
+/// The maximum length of a file name in Linux's file systems.
 const MAX_NAME_BYTES: usize = 255;
-/// The longest path below the directory. It leaves 1 KiB of `PATH_MAX` to the directory itself.
+/// The maximum length of a path relative to the directory. It leaves 1 KiB of `PATH_MAX` for the directory's own path.
 const MAX_PATH_BYTES: usize = 3072;
-/// The most names in a path. Removing a tree takes a file descriptor for each level.
+/// The maximum number of components in a path. It is limited because removing a tree takes one file descriptor for each level.
 const MAX_DEPTH: usize = 100;
-/// The most attempts at a read or a push that other clients keep disturbing.
+/// The maximum number of attempts at a read that is interrupted by compactions, or at a push that conflicts with other clients' writes.
 pub(super) const MAX_ATTEMPTS: usize = 10;
 
 /// The contents of files, by their paths below a directory.
 pub(super) type Files = BTreeMap<Bytes, Bytes>;
 
-/// The start of the keys of a directory. It ends with a slash, so `app` never touches `apple`.
+/// The key prefix that corresponds to a directory. It always ends with a slash, so that `app` does not match the keys below `apple`.
 #[derive(Clone, Debug)]
 pub(super) struct Prefix(pub(super) String);
 
 impl Prefix {
-    /// Refuses what an unset variable leaves of `$APP` or `/$APP/`. Those would prune `/registry`.
+    /// Parses a prefix, and appends a slash if it has none.
+    ///
+    /// Rejects a prefix of only slashes and white space, or one that ends in two slashes. Those result from an unset shell variable in `$APP` or `/$APP/`, and a prune would then delete unrelated keys such as `/registry`.
     pub(super) fn parse(text: &str) -> Result<Prefix, &'static str> {
         if text.chars().all(|letter| letter == '/' || letter.is_whitespace()) {
             return Err("the prefix has no name; give one such as app/");
@@ -43,7 +45,7 @@ impl Prefix {
         key.strip_prefix(self.0.as_bytes()).map_or_else(Bytes::new, |path| key.slice_ref(path))
     }
 
-    /// Returns the present revision, and the keys at it.
+    /// Returns the latest revision and the keys below the prefix at that revision. Starts again if the revision is compacted between two pages.
     pub(super) async fn read(&self, client: &Client) -> Result<(u64, Vec<KeyValue>), Error> {
         for _ in 1..MAX_ATTEMPTS {
             match self.read_at(client, 0).await {
@@ -54,7 +56,7 @@ impl Prefix {
         self.read_at(client, 0).await
     }
 
-    /// Returns a revision, and the keys at it. 0 is the present.
+    /// Reads the keys below the prefix at `revision`, or at the latest revision if that is 0. Returns the revision that was read, and the keys.
     pub(super) async fn read_at(
         &self,
         client: &Client,
@@ -79,7 +81,7 @@ pub(super) fn folders(path: &[u8]) -> impl Iterator<Item = &[u8]> {
     (0..path.len()).filter(|at| path[*at] == b'/').map(|at| &path[..at])
 }
 
-/// Checks that `path` names a file below any directory, and that no other such path names the same file.
+/// Checks that `path` is a relative path that stays inside the directory, and that it is canonical, so that two different keys never map to the same file.
 pub(super) fn check_path(path: &[u8]) -> Result<(), String> {
     if path.contains(&0) || names(path).any(|name| matches!(name, b"" | b"." | b"..")) {
         Err("its path has a zero byte, or a name that is empty, . or ..".to_owned())

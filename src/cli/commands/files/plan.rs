@@ -1,7 +1,6 @@
-//! Decides what a push writes, and whether its prune looks like a mistake.
+//! Computes the puts and deletes of `mokv push`, and detects a `--prune` that is probably an accident.
 //!
-//! An unset variable in the prefix, or a submodule that was not fetched, makes most files seem deleted. `--max-delete`
-//! replaces the rule against that by a number of keys, which may also be lower.
+//! An unset variable in the prefix, or a Git submodule that was not fetched, makes most files appear deleted. So by default a prune may not delete over half of the keys, or keys below an empty folder. `--max-delete` replaces both checks with a fixed limit on the number of deletes, which may be higher or lower.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,12 +19,13 @@ pub(super) const DELETE: &str = "delete";
 pub(super) struct Plan {
     /// The puts, and then the deletes.
     pub(super) changes: Vec<Change>,
-    /// The keys that are equal to their files.
+    /// The keys whose values already equal their files.
     pub(super) equal: Vec<Bytes>,
-    /// The keys that stay, and make one name both a file and a folder.
+    /// The existing keys that the push keeps and that conflict with a pushed file, because one path would be both a file and a folder.
     pub(super) clashes: Vec<Bytes>,
 }
 
+/// A put or a delete that makes one key match the directory.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct Change {
     pub(super) key: Bytes,
@@ -33,25 +33,27 @@ pub(super) struct Change {
     pub(super) value: Option<Bytes>,
     /// The key's revision before the change, or 0 if it is missing.
     revision: u64,
-    /// The change creates the key, or makes its value longer.
+    /// True if the change creates the key or makes its value longer, and so uses more of a quota.
     pub(super) grows: bool,
 }
 
-/// The key of a file that has a lease.
+/// The error for a file whose key has a lease. Such a key belongs to a running program, so a push must not overwrite it.
 #[derive(Debug)]
 pub(super) struct Leased(pub(super) Bytes);
 
-/// The reason why a prune needs a `--max-delete`, or a higher one.
+/// The reason why a prune is rejected until the user passes a `--max-delete` that covers it.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Excess {
+    /// The prune deletes more keys than this value of `--max-delete`.
     AboveLimit(usize),
-    /// It deletes more than half of this many keys, as after an unset variable in the prefix.
+    /// The prune deletes over half of this many keys, as happens after an unset variable in the prefix.
     MostOf(usize),
-    /// It deletes a key below the empty folder with this path, as in a submodule that was not fetched.
+    /// The prune deletes a key below the empty folder with this path, as happens if a submodule was not fetched.
     EmptyFolder(Bytes),
 }
 
 impl Plan {
+    /// Compares `files` with the keys in `stored`. If `prunes` is set, keys without a file are deleted.
     pub(super) fn new(
         files: &Files,
         prefix: &Prefix,
@@ -80,6 +82,7 @@ impl Plan {
             }
         }
 
+        // The remaining keys have no file. Never prune one that no push could have written: a key with a lease, an invalid path or a hidden name.
         stored.retain(|path, pair| pair.lease == 0 && check_path(path).is_ok());
         for (path, pair) in stored {
             let key = pair.key.clone();
@@ -99,8 +102,7 @@ impl Plan {
         Ok(plan)
     }
 
-    /// Judges the deletes of a push, which include those of its earlier attempts. Keys that no prune
-    /// deletes, such as locks, do not count towards the half.
+    /// Returns the reason to reject the deletes of a push, or `None` if they are allowed. `deletes` includes those of the push's earlier attempts. Keys that a prune never deletes, such as locks, are not counted in the total.
     pub(super) fn excess(
         &self,
         deletes: &BTreeSet<&Bytes>,
@@ -163,7 +165,7 @@ impl Write for Change {
 mod tests {
     use super::*;
 
-    /// Judges a prune. A path that ends in a slash is an empty folder, and a key with `!` has a lease.
+    /// Plans a prune and checks its deletes. A path that ends in a slash is an empty folder, and a key with `!` has a lease.
     fn excess(paths: &'static str, keys: &str, limit: Option<usize>) -> Option<Excess> {
         let prefix = Prefix::parse("app").unwrap();
         let mut source = Source::default();

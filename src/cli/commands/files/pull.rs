@@ -1,12 +1,11 @@
-//! Writes the keys below a prefix as files, and tells a program about them: `mokv pull`.
+//! Writes the keys below a prefix as files, and then runs a command, typically to reload a program: `mokv pull`.
 //!
-//! With `--watch`, a [`Cache`] follows the keys through outages, compactions and restores. Each round takes
-//! its latest state, so the changes that arrive during a slow command become one switch.
+//! The directory is a symbolic link, which each pull switches atomically to a complete new set of files. With `--watch`, a [`Cache`] follows the keys through outages, compactions and restores. Each round writes the cache's latest state, so all changes that arrive during a slow command result in a single switch.
 //!
 //! | if | the pull |
 //! |---|---|
-//! | it is killed, or its disk is full | leaves the link at the last whole state. With `--watch`, it tries again until there is space |
-//! | it gets `kill -9` while its command runs | leaves that command running, perhaps beside the next pull's. A systemd unit ends both |
+//! | it is killed, or its disk is full | leaves the link at the last complete set of files. With `--watch`, it retries until there is space |
+//! | it gets `kill -9` while its command runs | leaves that command running, possibly alongside the command of the next pull. A systemd unit ends both |
 //! | a key cannot become a file, as `app//x`, or `app/db` beside `app/db/host` | warns, writes the other files, and runs its command |
 //! | the cluster is unreachable, or the prefix is empty | keeps the files, and exits with 4 or 1. With `--watch` it waits, also at its start, and warns again if the cause changes |
 
@@ -35,15 +34,15 @@ use crate::cli::process::job::{self, Group, Job};
 use crate::cli::process::signals::Signals;
 use crate::cli::quoting::{quote, shell_word, shown};
 
-/// The pause after a failure. It doubles while the same state keeps failing.
+/// The delay before a failed round is retried. It doubles for as long as the same files keep failing.
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
-/// The time after which a running command gets a warning.
+/// If the command runs for longer than this, the pull logs a warning and keeps waiting.
 const SLOW_COMMAND: Duration = Duration::from_secs(30);
 
 /// The permissions of the files without `--mode`.
 const DEFAULT_MODE: u32 = 0o600;
-/// The fault of a key that has lost its file to a lease. Such keys are no part of a pull's job.
+/// The reason for skipping a key that had a file and now has a lease. Unlike the other reasons, it does not make the pull fail, because a pull never writes keys with a lease.
 const LEASED: &str = "it now has a lease";
 
 const HELP: &str = "\
@@ -92,8 +91,7 @@ pub(crate) struct PullArgs {
 }
 
 impl PullArgs {
-    /// Returns the mirror of the prefix. It continues the `last` pull, so that a restart takes no emptied cluster
-    /// for the latest state.
+    /// Returns a `Mirror` of the prefix. If `last` is the record of an earlier pull of the same prefix, the mirror continues from it. A restarted pull can thus detect a cluster that has lost its data, instead of accepting it as the latest state.
     fn mirror(&self, client: &Client, last: Option<Record>) -> Mirror {
         let mirror = client.mirror(Keys::prefix(&self.prefix.0));
         let Some(last) = last.filter(|last| last.prefix.0 == self.prefix.0) else { return mirror };
@@ -102,7 +100,7 @@ impl PullArgs {
         mirror.after(revision, last.keys).of_cluster(cluster_id).gone_back(last.has_gone_back)
     }
 
-    /// Returns this pull with a further flag, for a message. It omits the command, whose arguments may have a secret.
+    /// Formats this invocation with `flag` added, as advice in a message. Leaves out the user's command, because its arguments may contain a secret.
     fn with_flag(&self, flag: &'static str) -> String {
         let flags =
             [("watch", self.watch), ("force", self.force), ("allow-skipped", self.allow_skipped)];
@@ -114,15 +112,14 @@ impl PullArgs {
             advice = advice.option("mode", format!("{:o}", self.mode));
         }
 
-        // Here two dashes begin the command, so they cannot stand before the operands.
+        // For `mokv pull`, `--` starts the user's command, so it cannot be used to end the options. The operands are therefore appended by hand.
         let dir = absolute(&self.dir);
         let [prefix, dir] = [self.prefix.0.as_bytes(), dir.as_os_str().as_bytes()].map(shell_word);
         let rest = if self.command.is_empty() { "" } else { ", followed by -- and your command" };
         format!("`{advice} {prefix} {dir}`{rest}")
     }
 
-    /// Refuses what an unset variable leaves of `app/$ENV`: each file would move into a folder, beside the
-    /// files of all other environments.
+    /// Rejects a prefix that is a parent of the last pull's prefix. That is the result of an unset variable in `app/$ENV`: every file would move into a subfolder, next to the files of all other environments.
     fn check_prefix(&self, last: &Record) -> Result<(), CliError> {
         let last = &last.prefix.0;
         let own = &self.prefix.0;
@@ -142,19 +139,20 @@ fn mode(text: &str) -> Result<u32, &'static str> {
     mode.ok_or("give an octal mode that lets the owner read, such as 600 or 644")
 }
 
+/// The state of a running `mokv pull`.
 struct Pull<'a> {
     args: &'a PullArgs,
     target: Target,
     signals: Signals,
-    /// The skipped keys of the last state, with their faults. Each gets one warning.
+    /// The keys that the last round skipped, with the reasons. They are remembered so that each gets only one warning.
     skipped: BTreeMap<Bytes, String>,
-    /// The reported errors since the cluster last answered, one of each kind. The latest is the last.
+    /// The errors that were reported since the cluster last responded, at most one of each kind. The most recent is last.
     told: Vec<Error>,
-    /// The line of a switch could not be printed.
+    /// True if the JSON line for the last switch could not be printed. Without `--watch`, the pull then exits with a failure after running the command.
     has_lost_output: bool,
 }
 
-/// The reason why a round has not ended well.
+/// The reason why a round failed. A round writes the files and runs the command.
 enum Failure {
     Error(CliError),
     /// The command has failed with this code.
@@ -169,9 +167,10 @@ impl<E: Into<CliError>> From<E> for Failure {
     }
 }
 
-/// The schedule on which a watch repeats a round that has failed.
+/// The backoff schedule on which `--watch` retries a failed round.
 #[derive(Clone, Copy)]
 struct Retry {
+    /// The time of the next retry, or `None` if the last round succeeded.
     at: Option<Instant>,
     /// The pause after the next failure.
     pause: Duration,
@@ -180,7 +179,7 @@ struct Retry {
 impl Retry {
     const NONE: Retry = Retry { at: None, pause: FIRST_PAUSE };
 
-    /// Returns the schedule after a round. Fails if the watch must end.
+    /// Returns the new schedule, given the result of a round: no retry after a success, and a longer backoff after a failure. A fatal failure is returned, and ends the pull.
     fn after(self, round: Result<(), Failure>) -> Result<Retry, Failure> {
         match round {
             Ok(()) => return Ok(Retry::NONE),
@@ -231,6 +230,7 @@ pub(crate) fn run(args: &PullArgs) -> Result<(), CliError> {
 }
 
 impl Pull<'_> {
+    /// Pulls once. Unlike `--watch`, it fails if the cluster was rolled back, the prefix is empty, or keys were skipped.
     async fn once(mut self, mirror: Mirror) -> Result<(), Failure> {
         let (origin, pairs) = match self.wait(read(mirror)).await? {
             Err(error) if error.is_gone_back() => {
@@ -242,6 +242,7 @@ impl Pull<'_> {
             }
             listed => listed?,
         };
+
         let files = self.select(pairs);
         if files.is_empty() {
             return Err(CliError::Failed(self.no_files()).into());
@@ -257,6 +258,7 @@ impl Pull<'_> {
         if self.has_lost_output { Err(Failure::Fatal(Exit::Failure as i32)) } else { Ok(()) }
     }
 
+    /// Follows the keys for `--watch`, and starts a round whenever the files change or a retry is due.
     async fn follow(mut self, mut cache: Cache) -> Result<(), Failure> {
         self.wait_for_keys(&mut cache).await?;
         self.told.clear();
@@ -266,7 +268,7 @@ impl Pull<'_> {
         let mut retry = Retry::NONE;
 
         loop {
-            // The record must describe the present history, even if that has the same files.
+            // After a rollback or a change of cluster, start a round even if the files are the same. The round updates the stored record, which must refer to the cluster's current history.
             let has_resumed = cache.error().is_none() && self.told.iter().any(Error::is_gone_back);
             let origin = Origin { cluster_id: cache.cluster_id(), revision: cache.revision() };
             let is_continued = origin.cluster_id == last_origin.cluster_id
@@ -283,7 +285,7 @@ impl Pull<'_> {
                 note!("following the cluster again");
             }
 
-            // Locks and expiring keys wake the cache too, and must not hasten a retry.
+            // Changes of locks and other leased keys also wake the cache. Compare the files, so that such a change does not cut the backoff short.
             let files = self.select(cache.pairs());
             if last_files.as_ref() != Some(&files) {
                 retry = Retry::NONE.after(self.deliver(origin, &files).await)?;
@@ -296,8 +298,7 @@ impl Pull<'_> {
         }
     }
 
-    /// Waits for the first state. A machine may start before its cluster, or after that has come back empty, but
-    /// a refused user is a mistake.
+    /// Waits until the cache has its first state. An outage or a rollback is reported and waited out, because this machine may start before its cluster, or after the cluster has lost its data. Any other error, such as a rejected login, needs the operator and ends the pull.
     async fn wait_for_keys(&mut self, cache: &mut Cache) -> Result<(), Failure> {
         let mut retry = Retry::NONE;
         while cache.revision() == 0 {
@@ -308,7 +309,7 @@ impl Pull<'_> {
                 }
                 self.tell_error(&error);
 
-                // An earlier pull may have left the command undone.
+                // An earlier pull may have switched the files without completing the command. That needs no cluster, so run it now.
                 if retry.at.is_none() || retry.is_due() {
                     retry = retry.after(self.run_command().await)?;
                 }
@@ -327,16 +328,16 @@ impl Pull<'_> {
         }
     }
 
-    /// Returns the keys that become files.
+    /// Returns the files for `pairs`. Leaves out keys that have a lease or cannot become a file, and warns about newly skipped ones.
     fn select(&mut self, pairs: Vec<KeyValue>) -> Files {
         let mut files = Files::new();
         let mut skipped = BTreeMap::new();
 
-        // In descending order, a key comes after those that make it a folder.
+        // Iterate in descending order, so that `db/host` is added before `db`. The key `db` is then recognized as a folder, and skipped.
         for pair in pairs.into_iter().rev().filter(|pair| !pair.key.ends_with(b"/")) {
             let path = self.args.prefix.path(&pair.key);
             if pair.lease != 0 {
-                // A lock needs no warning, but a setting that loses its file does.
+                // Keys with a lease are normally skipped silently, such as locks. Warn only if the key has a file now, because that file will disappear.
                 if check_path(&path).is_ok()
                     && self.args.dir.join(OsStr::from_bytes(&path)).is_file()
                 {
@@ -358,8 +359,9 @@ impl Pull<'_> {
         files
     }
 
-    /// Switches to the files, and runs the command. An empty cluster at the same address must not take the
-    /// settings from every program, so no switch leads to an empty state.
+    /// Runs one round: switches the directory to `files`, and runs the command.
+    ///
+    /// If `files` is empty, the old files stay. Otherwise an empty cluster at the same address would remove the configuration of every program.
     async fn deliver(&mut self, origin: Origin, files: &Files) -> Result<(), Failure> {
         let dir = shown(&self.args.dir);
         if files.is_empty() {
@@ -372,7 +374,7 @@ impl Pull<'_> {
         if !has_switched {
             note!("{dir} is up to date");
         } else if self.args.client.output == Some(Format::Json) {
-            // The command must run also if the reader of this line is gone.
+            // The files have changed, so the command must run even if stdout is closed. Only remember the error.
             let line = json!({"revision": origin.revision, "files": files.len()});
             let printed = Exit::report(print_with(|out| out.json(&line)));
             self.has_lost_output = printed != Exit::Success;
@@ -380,13 +382,13 @@ impl Pull<'_> {
             note!("switched {dir} to revision {}", origin.revision);
         }
 
-        // The removal of a large state must not delay the reload.
+        // Run the command before the cleanup, so that removing many old files does not delay the reload.
         let result = self.run_command().await;
         self.target.clean();
         result
     }
 
-    /// Runs the command, unless it has succeeded for the present state.
+    /// Runs the user's command, unless it has already succeeded for the current files.
     async fn run_command(&mut self) -> Result<(), Failure> {
         let Some((program, arguments)) = self.args.command.split_first() else { return Ok(()) };
         let Some(mark) = self.target.missing_mark()? else { return Ok(()) };
@@ -395,6 +397,7 @@ impl Pull<'_> {
         command.args(arguments).envs(self.args.client.variables_for_command());
         let mut job = Job::start(command, Group::Shared)
             .map_err(|error| Failure::Fatal(job::cannot_run(program, &error)))?;
+
         if timeout(SLOW_COMMAND, job.wait(&mut self.signals)).await.is_err() {
             warning!(
                 "{} has run for {} s, and {} gets no change until it ends; \
@@ -406,7 +409,7 @@ impl Pull<'_> {
         }
         let code = job.wait(&mut self.signals).await;
 
-        // A command that handles a signal may end with 0 before its work is done.
+        // If a signal interrupted the command, ignore its exit code: it may have handled the signal and exited with 0 before finishing its work.
         if let Some(code) = job.interruption_code() {
             return Err(Failure::Fatal(code));
         }
@@ -417,7 +420,7 @@ impl Pull<'_> {
             return Err(Failure::Command(code));
         }
 
-        // A full disk must not make a watch repeat a command that has succeeded.
+        // Record the success. If that fails, as on a full disk, only warn: returning an error would make `--watch` repeat a command that has succeeded.
         if let Err(error) = target::create_file(&mark, b"", 0o600) {
             warning!("{}; the command may run again", about(&mark, error));
         }
@@ -429,6 +432,7 @@ impl Pull<'_> {
         format!("no key below {prefix} makes a file; {} stays as it is", shown(&self.args.dir))
     }
 
+    /// Warns about an error of the cluster, unless it was already reported. A rollback is also stored in the directory's record.
     fn tell_error(&mut self, error: &Error) {
         if !note_error(&mut self.told, error) {
             return;
@@ -451,7 +455,7 @@ impl Pull<'_> {
     }
 }
 
-/// Returns the present keys, and their origin.
+/// Returns the current keys, with the cluster id and the revision at which they were read. Retries if a compaction interrupts the read.
 async fn read(mut mirror: Mirror) -> Result<(Origin, Vec<KeyValue>), Error> {
     let mut attempts = 1;
     let (revision, pairs) = loop {
@@ -463,9 +467,9 @@ async fn read(mut mirror: Mirror) -> Result<(Origin, Vec<KeyValue>), Error> {
     Ok((Origin { cluster_id: mirror.cluster_id(), revision }, pairs))
 }
 
-/// Returns whether an error needs a report, and then adds it to `told`. Members that fail in different ways
-/// take turns, so each kind of outage is reported once. A refusal lasts until the operator acts, so it is
-/// reported again if another report has followed it.
+/// Adds `error` to `told` and returns true if it should be reported. Returns false if it repeats an earlier report.
+///
+/// During an outage, the client alternates between members that fail in different ways, so each kind of outage is reported only once. Any other error lasts until the operator acts, so it is reported again if a different report came in between.
 fn note_error(told: &mut Vec<Error>, error: &Error) -> bool {
     let is_same = |earlier: &Error| earlier.is_same_kind(error);
     let is_outage = Exit::from(error) == Exit::Unavailable;

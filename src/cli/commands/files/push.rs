@@ -7,18 +7,13 @@
 //!        └── another client has written between the read and the transaction ────┘
 //! ```
 //!
-//! A transaction compares the revisions of the keys that it changes. So it takes no lease from a key that has
-//! just got one, and a delayed attempt fails once its repetition was applied.
+//! The transaction compares the revision of every key that it changes. So it never overwrites a key that has just been given a lease, and a delayed attempt fails if its retry was already applied.
 //!
-//! A push writes only differences, so two pushes that have read the same keys would leave a mix of both
-//! directories. Its transaction therefore also compares the rest of the prefix, as far as the servers' limits
-//! allow. The check of the result covers what they do not, so two pushes always end as if they had run in turn.
+//! A push writes only the differences, so two concurrent pushes that read the same state would leave a mix of both directories. The transaction therefore also compares the rest of the prefix, as far as the servers' limits allow. Afterwards the push checks the result, which covers whatever could not be compared. Two pushes thus always end as if they had run one after the other.
 //!
-//! With more than 127 files, or beside busy keys such as locks, readers may see a mix until the later push has mended it.
-//! A push with `--split` has no such guarantee. It can also fail halfway, and then prints its changes; repeating it is safe.
+//! With more than 127 files, or with frequently written keys such as locks below the prefix, readers may briefly see such a mix, until the later push has repaired it. A push with `--split` has none of these guarantees. It can also fail halfway, and then prints the changes that it made; repeating it is safe.
 //!
-//! The printed undo has the client options of the push, but no password. It is one revision if the old values fit into a
-//! transaction. After `--split` or a lost answer, it names a range of revisions.
+//! After a prune, the push prints a `mokv undo` command that reverts it. That command has the client options of the push, except for the password. It reverts the push in a single revision if the old values fit into one transaction. After `--split` or a lost response, it names a range of revisions instead of one.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -94,27 +89,30 @@ pub(crate) struct PushArgs {
 /// The result of sending changes in one transaction.
 #[derive(PartialEq, Eq)]
 enum Sent {
+    /// The transaction was applied or, in a dry run or a probe, is within the servers' limits.
     Accepted,
-    /// The keys may no longer be those of the plan.
+    /// A compare failed or the outcome is unknown, so the push must read the keys and plan again.
     Outdated,
+    /// The transaction exceeds the servers' limits. Nothing was written.
     TooLarge,
 }
 
+/// The state of a running `mokv push`, across all of its attempts.
 struct Push<'a> {
     args: &'a PushArgs,
     source: Source,
     client: Client,
-    /// The kinds of the applied changes, by key.
+    /// The changes that were applied so far: `create`, `update` or `delete`, by key.
     done: RefCell<BTreeMap<Bytes, &'static str>>,
-    /// The changes whose outcome is unknown.
+    /// The changes that were sent without a response, and may or may not have been applied.
     in_doubt: RefCell<Vec<Change>>,
     /// The error of the last write with an unknown outcome.
     doubt_cause: RefCell<String>,
-    /// The revision of the read before the first write with an unknown outcome.
+    /// The revision that was read before the first write with an unknown outcome. If that write was applied, its revision is higher.
     doubt_base: Option<u64>,
-    /// The revisions that contain all applied changes.
+    /// The range of revisions that contains all applied changes, for the printed undo command.
     written: Cell<Option<Mistake>>,
-    /// A quota has refused a write, so the changes that make room go first.
+    /// True once a quota has rejected a write. The changes that use no extra space are then written first.
     is_full: bool,
 }
 
@@ -139,6 +137,7 @@ pub(crate) fn run(args: &PushArgs) -> Result<(), CliError> {
             written,
             is_full: false,
         };
+
         let Err(error) = push.converge().await else {
             let printed = push.print();
             push.tell_undo();
@@ -146,11 +145,12 @@ pub(crate) fn run(args: &PushArgs) -> Result<(), CliError> {
         };
 
         if !push.done.borrow().is_empty() {
-            // A closed pipe must not hide the failure.
+            // Ignore an output error such as a closed pipe, so that the error of the push is returned.
             let _unread = push.print();
             push.tell_undo();
             note!("the push stopped after {} changes; repeat it", push.done.borrow().len());
         }
+
         if push.in_doubt.borrow().is_empty() {
             return Err(error);
         }
@@ -165,7 +165,7 @@ impl PushArgs {
         self.dir.join(OsStr::from_bytes(path))
     }
 
-    /// Returns this push as a command, with a value for `--max-delete`.
+    /// Returns this invocation as a command line for a message, with `max_delete` as its `--max-delete`.
     fn command(&self, max_delete: Option<usize>) -> Advice {
         let dir = absolute(&self.dir);
         let push = self.client.advice("push").operand(dir).operand(&self.prefix.0);
@@ -177,6 +177,7 @@ impl PushArgs {
 }
 
 impl Push<'_> {
+    /// Reads the keys, plans and writes, and repeats that until the keys equal the files or the attempts run out.
     async fn converge(&mut self) -> Result<(), CliError> {
         let mut refused = Vec::new();
         for attempt in 0..MAX_ATTEMPTS {
@@ -191,7 +192,7 @@ impl Push<'_> {
                 }
             }
 
-            // An unanswered change that is no longer needed was applied.
+            // If a change with an unknown outcome is missing from the new plan, it was applied.
             let needed = BTreeSet::from_iter(changes.iter().map(|change| &change.key));
             let applied =
                 self.in_doubt.get_mut().extract_if(.., |change| !needed.contains(&change.key));
@@ -206,21 +207,21 @@ impl Push<'_> {
                 return Ok(());
             }
 
-            // If the plan is that of the refused attempt, other keys below the prefix have changed, such as
-            // locks. They could fail every attempt that compares the prefix.
+            // Normally the transaction compares the whole prefix. But if the plan equals that of the last failed attempt, the conflict was on other keys below the prefix, such as locks. Those could fail every attempt, so compare only the changed keys. Do the same if the prefix has too many keys to compare.
             let guards = if *changes == refused || stored.len() > MAX_GUARDED_KEYS {
                 Vec::new()
             } else {
                 self.guards_of_prefix(&plan, revision)
             };
 
-            // If a large transaction was not answered, the link may be too slow for it.
+            // If an earlier attempt got no response, the link may be too slow for one large transaction. Split it at once, if that is allowed.
             let is_large = total_bytes(changes) > BATCH_BYTES;
             let sent = if self.args.split && is_large && self.doubt_base.is_some() {
                 Ok(Sent::TooLarge)
             } else {
                 self.write(changes, &guards).await
             };
+
             let is_done = match sent {
                 Ok(Sent::Accepted) => self.has_left_no_difference(revision).await?,
                 Ok(Sent::Outdated) => false,
@@ -261,8 +262,9 @@ impl Push<'_> {
         })
     }
 
-    /// Returns the compares for a plan of the keys at `revision`, the most important first. The compare of the
-    /// range sees every put, but a delete shows only in a compare of its key.
+    /// Returns compares that fail if the keys below the prefix have changed since `revision`. The most important come first, because a large transaction may drop the rest.
+    ///
+    /// One compare of the whole range detects every put. It cannot detect a delete, so the changed keys, and as many unchanged keys as fit, get compares of their own.
     fn guards_of_prefix(&self, plan: &Plan, revision: u64) -> Vec<Compare> {
         let mut guards = vec![unwritten_since(Keys::prefix(&self.args.prefix.0), revision)];
         guards.extend(plan.changes.iter().map(Change::guard));
@@ -272,8 +274,9 @@ impl Push<'_> {
         guards
     }
 
-    /// Returns whether the keys were equal to the files just after the transaction, whose plan is of revision
-    /// `read`. It ignores later writes, or two pushes could overwrite each other for ever.
+    /// Returns whether the keys equalled the files at the revision of the push's transaction. `read` is the revision on which its plan was based; if no other write came in between, no check is needed.
+    ///
+    /// Later writes are ignored on purpose. Otherwise two concurrent pushes could overwrite each other forever.
     async fn has_left_no_difference(&self, read: u64) -> Result<bool, CliError> {
         let written = self.written.get().and_then(|written| written.until);
         let Some(written) = written.filter(|written| *written > read + 1) else { return Ok(true) };
@@ -285,7 +288,7 @@ impl Push<'_> {
         }
     }
 
-    /// Refuses a prune that is too large. The deletes of earlier attempts count too.
+    /// Fails if the prune would delete more keys than allowed. The deletes that earlier attempts have applied count too.
     fn check_deletes(&self, plan: &Plan) -> Result<(), CliError> {
         let planned = plan.changes.iter().filter(|change| change.value.is_none());
         let deleted = self.deleted();
@@ -321,7 +324,7 @@ impl Push<'_> {
             .extend(changes.iter().map(|change| (change.key.clone(), change.kind())));
     }
 
-    /// Notes that the push has written after revision `base`, and up to `until`.
+    /// Extends the range of written revisions to include those after `base`, up to and including `until`.
     fn record_revisions(&self, base: u64, until: u64) {
         let new = Mistake { base, until: Some(until), timeline: None };
         let old = self.written.get().unwrap_or(new);
@@ -332,9 +335,9 @@ impl Push<'_> {
         }));
     }
 
-    /// Writes changes that are too large for one transaction, if that is allowed. Returns false if the push
-    /// needs a new plan.
+    /// Writes `changes` in several transactions, after a single one was rejected. Fails if the user did not pass `--split`, or if one file alone is too large. Returns true if all changes were applied, and false if the push must plan again.
     async fn split(&mut self, changes: &[Change]) -> Result<bool, CliError> {
+        // Probe the largest change first. If it does not fit alone, splitting cannot help.
         let largest =
             changes.iter().max_by_key(|change| change.bytes()).expect("there are changes");
         if let Sent::TooLarge = self.send(std::slice::from_ref(largest), &[], true).await? {
@@ -349,7 +352,7 @@ impl Push<'_> {
             return Err(about(&self.args.dir, problem).advising(advice));
         }
 
-        // A file that has moved must be readable at one of its keys, so the deletes wait for the puts.
+        // Write the puts before the deletes, so that a renamed file is always readable under one of its keys. If a quota is full, write the changes that use no extra space first instead.
         let is_early = |it: &Change| if self.is_full { !it.grows } else { it.value.is_some() };
         let (early, late): (Vec<_>, Vec<_>) = changes.iter().cloned().partition(is_early);
         for changes in [early, late] {
@@ -368,7 +371,7 @@ impl Push<'_> {
         Ok(true)
     }
 
-    /// Makes the changes in several transactions, until one is outdated. Returns once all are answered.
+    /// Writes `changes` in several concurrent transactions. Starts no further one after a transaction is outdated, and returns once all have completed.
     async fn write_in_batches(&self, changes: Vec<Change>) -> Result<Sent, CliError> {
         let is_outdated = Cell::new(false);
         let changes = changes.into_iter().take_while(|_| !is_outdated.get());
@@ -384,7 +387,7 @@ impl Push<'_> {
         Ok(if is_outdated.get() { Sent::Outdated } else { Sent::Accepted })
     }
 
-    /// Makes the changes at one revision, and records them. A dry run only asks whether large ones would fit.
+    /// Writes `changes` in one transaction, and records them as applied or unconfirmed. A dry run writes nothing, and only probes whether a large transaction would fit.
     async fn write(&self, changes: &[Change], guards: &[Compare]) -> Result<Sent, Error> {
         let is_dry = self.args.dry_run;
         let is_small = changes.len() <= BATCH_KEYS && total_bytes(changes) <= BATCH_BYTES;
@@ -408,8 +411,9 @@ impl Push<'_> {
         }
     }
 
-    /// Sends the first form of the transaction that the servers take: with `guards` if there are any, and else
-    /// with those of the changes. A probe has a compare that always fails.
+    /// Sends `changes` in the first transaction layout that is within the servers' limits. It tries a flat and a nested layout with `guards`, if there are any, and then both again with only the compares of the changed keys.
+    ///
+    /// With `is_probe`, the first compare is replaced by one that always fails. The servers then check their limits, but write nothing.
     async fn send(
         &self,
         changes: &[Change],
@@ -437,10 +441,11 @@ impl Push<'_> {
                 }
                 Ok(_) => Ok(Sent::Outdated),
                 Err(error) if exceeds_limits(&error) => continue,
-                // The user of a dry run need not be allowed to write.
+                // A dry run must also work for a user who has no write permission.
                 Err(error) if self.args.dry_run && error.is_permission_denied() => {
                     Ok(Sent::Accepted)
                 }
+                // A probe writes nothing, so a lost response is only an outage.
                 Err(Error::OutcomeUnknown { message }) if is_probe => {
                     Err(Error::Unavailable { message, is_tls_failure: false })
                 }
@@ -477,7 +482,7 @@ impl Push<'_> {
         Ok(())
     }
 
-    /// Prints the command that reverts a prune. It goes to stderr, because programs read the changes on stdout.
+    /// Prints the `mokv undo` command that reverts this push, if the push has deleted keys. It goes to stderr, because scripts parse the list of changes on stdout.
     fn tell_undo(&self) {
         let Some(written) = self.written.get().filter(|_| !self.deleted().is_empty()) else {
             return;

@@ -1,15 +1,10 @@
-//! Remembers what the last pull of a directory has read, in three files of its home.
+//! Stores what the last `mokv pull` has read, in three files of the pull's hidden state directory.
 //!
-//! A pull that starts has no memory of its own, and would take a cluster that has come back empty for the
-//! latest state. The file `last` has the revision, the prefix and the path of each file, and a zero byte after each.
-//! It is written in place, which also works on a full disk; a part of it names fewer files. It is flushed, since
-//! one power failure can both empty the cluster and restart the pull.
+//! Without this record, a restarted pull could not detect that the cluster has lost its data, and would replace the files with whatever the cluster has now.
 //!
-//! The file `cluster` has the id of the cluster in hex, and a newline. It shows an emptied cluster that has compacted
-//! the revision in `last`. Releases up to 0.12.0 neither write nor read it.
-//!
-//! The empty file `gone-back` says that the cluster was found to lack most of these keys. A later pull could not
-//! always find that out again: a rebuilt etcd keeps its id, and may compact the revision in `last`.
+//! - The file `last` has the revision, the prefix and the path of each pulled file, each followed by a zero byte. It is overwritten in place, which also works on a full disk; a truncated file merely lists fewer paths. It is synced, because one power failure can both empty the cluster and restart the pull.
+//! - The file `cluster` has the cluster id in hex, and a newline. A changed id reveals an emptied cluster even if that has already compacted the recorded revision. Releases up to 0.12.0 neither write nor read this file.
+//! - The empty file `gone-back` records that a pull found the cluster rolled back, and lacking most of the recorded keys. A later pull could not always detect that again: a rebuilt etcd keeps its id, and may compact the recorded revision.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
@@ -24,21 +19,21 @@ const LAST: &str = "last";
 const CLUSTER: &str = "cluster";
 const GONE_BACK: &str = "gone-back";
 
-/// The state of a cluster that a pull has read.
+/// The cluster and the revision from which a pull has read its keys.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Origin {
-    /// 0 if it is unknown.
+    /// The cluster id, or 0 if it is unknown.
     pub(super) cluster_id: u64,
     pub(super) revision: u64,
 }
 
-/// The keys that a pull has written as files, and their origin.
+/// The stored record of the last pull: the keys that it wrote as files, and where it read them.
 #[derive(Debug)]
 pub(super) struct Record {
     pub(super) origin: Origin,
     pub(super) prefix: Prefix,
     pub(super) keys: Vec<Bytes>,
-    /// The cluster has gone back behind these keys.
+    /// True if the cluster was later found to be rolled back, and to lack most of these keys.
     pub(super) has_gone_back: bool,
 }
 
@@ -51,6 +46,7 @@ impl Record {
         Some(record)
     }
 
+    /// Replaces the record, and clears the rollback marker.
     pub(super) fn write(
         home: &Path,
         origin: Origin,
@@ -65,7 +61,7 @@ impl Record {
         }
     }
 
-    /// Adds to the present record that a cluster has gone back.
+    /// Marks the stored record to say that the cluster was rolled back.
     pub(super) fn write_gone_back(home: &Path) -> io::Result<()> {
         overwrite(&home.join(GONE_BACK), &[])
     }
@@ -96,6 +92,7 @@ fn read_cluster_id(home: &Path) -> Option<u64> {
     u64::from_str_radix(text.strip_suffix('\n')?, 16).ok()
 }
 
+/// Writes `bytes` to `path` in place, and syncs the file. Does nothing if the file already has these bytes.
 fn overwrite(path: &Path, bytes: &[u8]) -> io::Result<()> {
     if fs::read(path).is_ok_and(|present| present == bytes) {
         return Ok(());
@@ -119,7 +116,7 @@ mod tests {
             (cluster_id, revision)
         };
 
-        // 0.12.0 writes only this file.
+        // Release 0.12.0 writes only this file, and none with the cluster id.
         fs::write(home.path().join(LAST), "5\0app/\0a\0").unwrap();
         assert_eq!(read(), (0, 5));
 

@@ -1,4 +1,4 @@
-//! Reads the directory of `mokv push`. Each fault is found here, before the first write.
+//! Reads the directory of `mokv push` into memory. Invalid paths, unsafe links and oversized files are detected here, before the first write.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -13,25 +13,27 @@ use crate::cli::file::about;
 use crate::cli::quoting::shown;
 use crate::server::{MAX_KEY_BYTES, MAX_TXN_BYTES};
 
-/// The most files and folders. A few links to folders can make a tree of any size.
+/// The maximum number of files and folders. It bounds the walk, because a few symbolic links to folders can produce a tree of any size.
 const MAX_ENTRIES: usize = 1_000_000;
-/// The most bytes of all files, which are held in memory.
+/// The maximum total size of the files, all of which are held in memory.
 const MAX_TOTAL_BYTES: usize = 2 << 30;
 
-/// The contents of a directory, without what is hidden.
+/// The contents of the directory to push, without hidden files and folders.
 #[derive(Default)]
 pub(super) struct Source {
     pub(super) files: Files,
-    /// The paths of the folders that have no file at any depth, as a submodule that was not fetched. A hidden
-    /// file such as `.gitkeep` shows that a folder is empty on purpose. `.git` does not: it precedes a checkout.
+    /// The paths of the folders that contain no file at any depth, such as a Git submodule that was not fetched. A prune below them is probably an accident.
+    ///
+    /// A folder with a hidden file such as `.gitkeep` is empty on purpose, and is not listed. `.git` does not count as such a file, because it exists before the checkout.
     pub(super) empty_folders: BTreeSet<Bytes>,
 }
 
+/// The state of the recursive walk through the directory.
 struct Walk<'a> {
-    /// The directory as the user has named it, for messages.
+    /// The directory's path as the user passed it, for messages.
     dir: &'a Path,
     prefix: &'a Prefix,
-    /// The folders that are being read, without links. The first is the directory.
+    /// The resolved paths of the folders from the root down to the current one. They are used to detect a cycle of links.
     open: Vec<PathBuf>,
     source: Source,
     entries: usize,
@@ -41,7 +43,7 @@ struct Walk<'a> {
 }
 
 pub(super) fn read(dir: &Path, prefix: &Prefix) -> Result<Source, CliError> {
-    // `dir` may be a link that is switched meanwhile, so it is resolved once.
+    // `dir` may be a symbolic link that is switched during the walk. Resolve it once, so that all files come from the same directory.
     let root = dir.canonicalize().map_err(|error| about(dir, error))?;
     if !root.is_dir() {
         return Err(about(dir, "it is no directory; write one file with `mokv set KEY <FILE`"));
@@ -54,7 +56,7 @@ pub(super) fn read(dir: &Path, prefix: &Prefix) -> Result<Source, CliError> {
 }
 
 impl Walk<'_> {
-    /// Adds the folder at `path` below the directory. `real` is its absolute path without links.
+    /// Adds the contents of a folder. `path` is relative to the pushed directory, and `real` is the absolute path with all links resolved.
     fn add_folder(&mut self, path: &Path, real: PathBuf) -> Result<(), CliError> {
         let named = self.dir.join(path);
         if self.open.contains(&real) {
@@ -116,8 +118,9 @@ impl Walk<'_> {
         Ok(())
     }
 
-    /// Resolves a link. A commit must not be able to publish the secrets of the machine that pushes it, which
-    /// are often in `.env` or `.git/config`. Kubernetes' volumes link to names with two dots, so those are allowed.
+    /// Resolves a symbolic link, and rejects a target that is outside the directory or hidden.
+    ///
+    /// Otherwise a link in a Git commit could publish the secrets of the machine that runs the push, which are often in `.env` or `.git/config`. Names that begin with two dots are allowed, because Kubernetes volumes link to such names.
     fn follow(&self, link: &Path) -> Result<PathBuf, String> {
         let target =
             link.canonicalize().map_err(|error| format!("cannot follow the link: {error}"))?;
@@ -132,7 +135,7 @@ impl Walk<'_> {
 }
 
 fn read_file(path: &Path) -> std::io::Result<Vec<u8>> {
-    // Opening a pipe would block.
+    // Check the file type first, because opening a named pipe would block.
     let metadata = path.metadata()?;
     if !metadata.is_file() {
         return Err(std::io::Error::other("it is a pipe, a socket or a device; move it away"));

@@ -1,20 +1,18 @@
-//! Keeps the directory of `mokv pull`, which is a link to one whole state.
+//! Updates the directory of `mokv pull` atomically. That directory is a symbolic link to a generation: a numbered folder with one complete set of files.
 //!
 //! ```text
 //!   conf -> .conf.mokv/8
-//!   .conf.mokv/          the home, which the running pull has locked
-//!       7/               the previous state, for programs that are still reading it
-//!       8/               the present state
-//!       8.done           the command has succeeded for it
+//!   .conf.mokv/          the state directory, which the running pull has locked
+//!       7/               the previous generation, for programs that are still reading it
+//!       8/               the current generation
+//!       8.done           marks that the user's command has succeeded for generation 8
 //!       last             the revision and the keys of the last pull
-//!       cluster          the id of its cluster
-//!       gone-back        the cluster has lost most of these keys
-//!       9/, link, old/   a switch in progress, or the remains of a kill
+//!       cluster          the id of the cluster that it read
+//!       gone-back        marks that the cluster has lost most of these keys
+//!       9/, link, old/   a switch in progress, or leftovers of a killed pull
 //! ```
 //!
-//! A state is durable before the link names it, and is never changed. It is made of new folders and regular
-//! files alone, so no write follows a link. States are counted, since revisions repeat after a restore.
-//! A leftover that cannot be removed gets a warning, and the count skips its number.
+//! A generation is synced to disk before the link points to it, and is never changed afterwards. It consists only of newly created folders and regular files, so no write can follow a symbolic link. Generations are numbered by a counter and not by revision, because revisions can repeat after a restore. If a leftover cannot be removed, the pull warns, and the counter skips its number.
 
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
@@ -37,36 +35,42 @@ use crate::cli::file::{about, directory_of};
 use crate::cli::quoting::shown;
 use crate::server::filter;
 
-/// The most files that are flushed one by one. Beyond that, one flush of the file system is faster,
-/// although it also waits for the writes of other programs.
+/// Up to this many files are synced one by one. For more, a single `syncfs` is faster, although it also waits for the writes of other programs.
 const MAX_SINGLE_FLUSHES: usize = 100;
-/// The bit with which a folder passes its group on.
+/// The setgid mode bit. New files in a folder with this bit inherit the folder's group.
 const SET_GROUP_ID: u32 = 0o2000;
 const HOME_SUFFIX: &str = ".mokv";
+/// The name under which the new link is created, before it is renamed into place.
 const NEXT_LINK: &str = "link";
+/// The name to which an old generation is renamed before it is deleted.
 const OLD_STATE: &str = "old";
 
+/// The directory that a pull writes, locked against other pulls.
 pub(super) struct Target {
+    /// The path that the user passed, which becomes the link to the current generation.
     link: PathBuf,
+    /// The hidden sibling directory that holds the generations.
     home: PathBuf,
-    /// The open home. It holds the lock.
+    /// The open state directory. The lock is held for as long as this file is open.
     handle: File,
     file_mode: u32,
-    /// The number of the state before the present one.
+    /// The number of the generation before the current one. The cleanup keeps it for programs that are still reading it.
     previous: u64,
-    /// The leftovers that the last cleaning could not remove. Each gets one warning.
+    /// The leftovers that the last cleanup could not remove. They are remembered so that each gets only one warning.
     stuck: BTreeSet<PathBuf>,
 }
 
 impl Target {
-    /// Takes a directory that is missing, empty, or the link of an earlier pull.
+    /// Opens and locks `dir`, which must be missing, empty, or the link of an earlier pull.
     pub(super) fn open(dir: &Path, file_mode: u32) -> Result<Target, CliError> {
         let name = dir.file_name().ok_or_else(|| unusable(dir, "it cannot become a link"))?;
 
-        // With a trailing slash, every call would follow the link.
+        // Remove any trailing slash. With one, every system call would follow the link instead of acting on it.
         let link = dir.with_file_name(name);
         let home =
             dir.with_file_name(OsString::from_iter([".".as_ref(), name, HOME_SUFFIX.as_ref()]));
+
+        // Reject an unusable directory before creating anything next to it.
         present_state(&link, &home)?;
         if is_within_state(&home) {
             return Err(about(
@@ -80,9 +84,9 @@ impl Target {
         Ok(Target { link, home, handle, file_mode, previous, stuck: BTreeSet::new() })
     }
 
-    /// Switches to `files`. Returns false if the directory has them already. The caller then calls [`Target::clean`].
+    /// Writes `files` as a new generation, and switches the link to it. Returns false, and changes nothing, if the current generation already has these files. The caller should call [`Target::clean`] afterwards.
     pub(super) fn update(&mut self, files: &Files) -> Result<bool, CliError> {
-        // A deployment may empty the parent while a pull watches.
+        // A deployment may empty the parent directory while `--watch` runs. Create the state directory again, with the group that it had.
         if !self.home.exists() {
             let former = self.handle.metadata().map_err(|error| about(&self.home, error))?;
             self.handle = lock_home(&self.link, &self.home, self.file_mode)?;
@@ -98,7 +102,7 @@ impl Target {
             return Ok(false);
         }
 
-        // The remains of a kill take space, and the name of the next link.
+        // Remove the leftovers of a killed pull first. They take disk space, and one may have the name that the new link needs.
         self.clean();
         if let Some(group) = group {
             self.pass_on_group(group);
@@ -109,7 +113,7 @@ impl Target {
             .write(next, files)
             .and_then(|()| self.switch(present, next).map_err(|error| about(&self.link, error)));
 
-        // After a failure, this frees the space of the incomplete state.
+        // After a failure, remove the incomplete generation to free its space.
         switched.inspect_err(|_| self.clean())?;
         if let Some(group) = group.filter(|_| self.file_mode & 0o070 != 0) {
             self.check_group(group, files);
@@ -117,30 +121,30 @@ impl Target {
         Ok(true)
     }
 
-    /// Returns the file to create when the command has succeeded, unless it has done so for the present state.
+    /// Returns the path of the marker file to create once the user's command has succeeded. Returns `None` if the command need not run, because the marker exists or there is no generation yet.
     pub(super) fn missing_mark(&self) -> Result<Option<PathBuf>, CliError> {
         let present = present_state(&self.link, &self.home)?;
         let mark = self.mark(present);
         Ok((self.state(present).exists() && !mark.exists()).then_some(mark))
     }
 
-    /// Returns what the last pull has read, unless its files are gone.
+    /// Returns the record of the last pull, or `None` if the files of that pull no longer exist.
     pub(super) fn record(&self) -> Option<Record> {
         let has_files = self.link.is_symlink() && self.link.exists();
         has_files.then(|| Record::read(&self.home))?
     }
 
-    /// Notes the origin of the present state.
+    /// Records the cluster, the revision and the keys from which the current generation was written.
     pub(super) fn set_record(&self, origin: Origin, prefix: &Prefix, files: &Files) {
         self.check_record(Record::write(&self.home, origin, prefix, files));
     }
 
-    /// Notes that a cluster has gone back behind the present state, until the next [`Target::set_record`].
+    /// Records that the cluster was rolled back and has lost the keys of the current generation. The next [`Target::set_record`] clears the marker.
     pub(super) fn set_gone_back(&self) {
         self.check_record(Record::write_gone_back(&self.home));
     }
 
-    /// Only warns of a failure, since the files are right.
+    /// Warns if the record could not be written. That does not fail the pull, because the files themselves are correct.
     fn check_record(&self, written: io::Result<()>) {
         if let Err(error) = written {
             let problem = about(&self.home, error);
@@ -156,7 +160,7 @@ impl Target {
         self.state(number).with_extension("done")
     }
 
-    /// Returns the first number after `present` that no leftover has. A stale mark would suppress the command.
+    /// Returns the first generation number after `present` for which neither a folder nor a `.done` marker is left over. A stale marker would keep the command from running for the new generation.
     fn free_number(&self, present: u64) -> u64 {
         let exists = |path: PathBuf| path.symlink_metadata().is_ok();
         let mut number = present + 1;
@@ -166,19 +170,18 @@ impl Target {
         number
     }
 
-    /// Returns the group that someone has given to the directory that the next state replaces: a prepared one, or the
-    /// present state. A service in that group could otherwise read nothing.
+    /// Returns the group that the next generation must have: that of the empty directory which the operator prepared, or one that the operator has assigned to the current generation. Without it, a service in that group could not read the new files.
     fn wanted_group(&self) -> Option<u32> {
         let link = self.link.symlink_metadata().ok()?;
         let group = self.link.metadata().ok()?.gid();
 
-        // A state and its link are both made in the home, so they begin with the same group.
+        // A generation and its link are both created in the state directory, so they start with the same group. If the groups differ now, the operator has changed the generation's.
         (link.is_dir() || link.gid() != group).then_some(group)
     }
 
-    /// Makes the home pass a group on to all new files. This fails for a user outside the group, often
-    /// without an error, so [`Target::check_group`] looks at the result.
+    /// Sets `group` and the setgid bit on the state directory, so that all new files inherit the group. This fails, often silently, if the user is not in the group, so [`Target::check_group`] checks the result later.
     fn pass_on_group(&self, group: u32) {
+        // A seccomp filter may kill the process for calling `chown`.
         if filter::survives(&[SYS_fchownat]) != Ok(true) {
             return;
         }
@@ -199,7 +202,7 @@ impl Target {
         }
     }
 
-    /// Returns the number of files below a folder of `state`, or `None` if one differs from `files` or `group`.
+    /// Counts the files below `folder` in the generation at `state`. Returns `None` if any of them is not in `files`, or has different contents, mode or group.
     fn count_equal(
         &self,
         state: &Path,
@@ -225,6 +228,7 @@ impl Target {
         fs::read_dir(state.join(folder)).ok()?.map(|entry| count(entry.ok()?)).sum()
     }
 
+    /// Writes `files` as the generation `number`, and syncs it to disk.
     fn write(&self, number: u64, files: &Files) -> Result<(), CliError> {
         assert!(files.keys().all(|path| check_path(path).is_ok()), "a path leaves the directory");
         let state = self.state(number);
@@ -233,7 +237,7 @@ impl Target {
             action(&state.join(path)).map_err(|error| about(&self.link.join(path), error))
         };
 
-        // A folder sorts before those in it.
+        // The set is sorted, so each folder is created before its subfolders.
         let all_folders =
             BTreeSet::from_iter(files.keys().flat_map(|path| folders(path)).chain([&b""[..]]));
         for folder in &all_folders {
@@ -250,28 +254,29 @@ impl Target {
         paths.try_for_each(|path| at(path, &|path| File::open(path)?.sync_all()))
     }
 
+    /// Points the link from generation `present` to generation `number`, with an atomic rename.
     fn switch(&mut self, present: u64, number: u64) -> io::Result<()> {
-        // A relative link also works where the parent is mounted into a container.
+        // The link is relative, so that it also works if the parent directory is mounted into a container.
         let home = Path::new(self.home.file_name().expect("the home has a name"));
         let next = self.home.join(NEXT_LINK);
         symlink(home.join(number.to_string()), &next)?;
         set_folder_mode(&self.home, self.file_mode)?;
         self.handle.sync_all()?;
 
+        // A link cannot be renamed over a directory, so the first pull removes the empty one.
         if !self.link.is_symlink() && self.link.is_dir() {
             fs::remove_dir(&self.link)?;
         }
         fs::rename(next, &self.link)?;
         self.previous = present;
 
-        // A directory may be writable and not readable.
+        // Sync the rename if possible. The parent directory may be writable but not readable, and then cannot be opened.
         File::open(directory_of(&self.link)).map_or(Ok(()), |parent| parent.sync_all())
     }
 
-    /// Removes what pulls have left, except for the present state, its mark, and the previous state.
-    /// A failure only gets a warning: a leftover takes space, but no program reads it.
+    /// Removes everything that pulls have left in the state directory, except for the current generation, its marker, the previous generation and the record. A failure causes only a warning, because a leftover takes space but no program reads it.
     pub(super) fn clean(&mut self) {
-        // The next update reports a foreign link, and creates a missing home.
+        // Both errors can be ignored here: the next update reports a link that no pull has made, and creates a missing state directory.
         let Ok(present) = present_state(&self.link, &self.home) else { return };
         let Ok(entries) = fs::read_dir(&self.home) else { return };
 
@@ -285,7 +290,7 @@ impl Target {
         let names = entries.flatten().filter_map(|entry| entry.file_name().into_string().ok());
         let mut leftovers = Vec::from_iter(names.filter(|name| is_leftover(name)));
 
-        // The other folders need this name.
+        // Remove the trash folder first, because every other folder is renamed to that name before it is deleted.
         leftovers.sort_by_key(|name| name != OLD_STATE);
 
         let mut stuck = BTreeSet::new();
@@ -300,12 +305,11 @@ impl Target {
         self.stuck = stuck;
     }
 
-    /// Removes an entry of the home. The error has the path of what remains.
+    /// Removes a file or a folder from the state directory. On failure, returns the path at which it remains.
     fn remove(&self, name: &str) -> Result<(), (PathBuf, io::Error)> {
         let mut path = self.home.join(name);
         let removed = if path.is_dir() {
-            // After the rename, a slow reader fails, and does not find a state with missing files. An overlay
-            // cannot rename the folders of its image, so those are removed in place.
+            // Rename the folder first, so that a slow reader gets an error instead of a generation with some files missing. overlayfs cannot rename a folder of its image, so such a folder is removed in place.
             let old = self.home.join(OLD_STATE);
             if fs::rename(&path, &old).is_ok() {
                 path = old;
@@ -319,13 +323,13 @@ impl Target {
 }
 
 impl Drop for Target {
-    /// Leaves nothing behind if no state was ever written.
+    /// Removes the state directory if it is empty, so that a pull that never wrote a generation leaves nothing behind.
     fn drop(&mut self) {
         let _not_empty = fs::remove_dir(&self.home);
     }
 }
 
-/// Creates the home if it is missing, and locks it.
+/// Creates the state directory if it is missing, and locks it against other pulls.
 fn lock_home(link: &Path, home: &Path, file_mode: u32) -> Result<File, CliError> {
     let created =
         fs::create_dir_all(directory_of(home)).and_then(|()| create_folder(home, file_mode));
@@ -338,7 +342,7 @@ fn lock_home(link: &Path, home: &Path, file_mode: u32) -> Result<File, CliError>
         Err(error) => return Err(about(link, error)),
     }
 
-    // In a shared directory, another user could have prepared the home.
+    // Check the owner: in a shared parent directory, another user could have created the state directory to control the files.
     let metadata = home.symlink_metadata().map_err(|error| about(home, error))?;
     if !metadata.is_dir() || metadata.uid() != geteuid().as_raw() {
         return Err(about(
@@ -357,7 +361,7 @@ fn lock_home(link: &Path, home: &Path, file_mode: u32) -> Result<File, CliError>
     }
 }
 
-/// Returns whether a path leads into a state of some pull.
+/// Returns whether `path` lies inside a generation of any pull, after resolving links.
 fn is_within_state(path: &Path) -> bool {
     let is_state = |folder: &Path| {
         let is_number = folder.file_name()?.to_str()?.parse::<u64>().is_ok();
@@ -368,7 +372,7 @@ fn is_within_state(path: &Path) -> bool {
     real.is_some_and(|real| real.ancestors().any(|folder| is_state(folder) == Some(true)))
 }
 
-/// Returns the number of the state that `link` names, or 0 before the first one. Fails if it is not a pull's to replace.
+/// Returns the number of the generation that `link` points to, or 0 if `link` is missing or an empty directory. Fails for anything else, which a pull must not replace.
 fn present_state(link: &Path, home: &Path) -> Result<u64, CliError> {
     let failed = |error| about(link, error);
     let metadata = match link.symlink_metadata() {
@@ -401,7 +405,7 @@ fn unusable(dir: &Path, problem: &str) -> CliError {
     about(dir, format!("{problem}; pull into {} instead", shown(dir.join("current"))))
 }
 
-/// Creates a file with exactly this mode, whatever the umask.
+/// Creates a file with exactly this mode, regardless of the umask.
 pub(super) fn create_file(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     let mut file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
     file.write_all(content)?;
@@ -413,7 +417,7 @@ fn create_folder(path: &Path, file_mode: u32) -> io::Result<()> {
     set_folder_mode(path, file_mode)
 }
 
-/// Opens a folder to those who may read its files. Only its owner may add to it.
+/// Sets a folder's mode so that everyone who may read files with `file_mode` may also list and enter it. Only the owner may write to it. Keeps the setgid bit.
 fn set_folder_mode(path: &Path, file_mode: u32) -> io::Result<()> {
     let readers = file_mode & 0o044;
     let inherited = path.metadata()?.mode() & SET_GROUP_ID;

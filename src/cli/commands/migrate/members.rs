@@ -1,7 +1,6 @@
-//! Finds the members of an etcd cluster, and connects to each.
+//! Finds the members of an etcd cluster for `mokv migrate`, and connects to each of them.
 //!
-//! The given endpoints come first, and then the client URLs of the members that they did not reach. An
-//! address may lead to any server, so a member counts only if the ids in its responses are its own.
+//! It probes the endpoints that the user passed first, and then the client URLs of the members that those did not reach. An address may lead to any server, for example through a load balancer, so a response is attributed to a member only if it carries that member's id and the cluster's id.
 
 use futures_util::future::join_all;
 use mokv_client::etcdserverpb::{self as pb, MemberListResponse, ResponseHeader};
@@ -12,17 +11,19 @@ use crate::cli::exit::{CliError, failed, usage};
 use crate::cli::output::escape;
 use crate::cli::quoting::quote;
 
-/// The program that answers for a member.
+/// What a member of the etcd cluster is currently running.
 #[derive(Clone)]
 pub(super) enum State {
-    /// etcd has served a linearizable read. The client calls no other member.
+    /// The member runs etcd, and has served a linearizable read. The client connects to this member only.
     Etcd(Client),
+    /// The member has already been switched to mökv.
     Mokv,
-    /// The member is down, unreachable, or without a quorum. The text has the cause.
+    /// The member is down, unreachable, or without a quorum. The string describes the cause.
     Unavailable(String),
 }
 
 pub(super) struct Member {
+    /// The member's entry in etcd's member list.
     pub(super) listed: pb::Member,
     pub(super) endpoint: String,
     pub(super) state: State,
@@ -34,7 +35,7 @@ pub(super) struct Cluster {
     pub(super) members: Vec<Member>,
 }
 
-/// The response of the server at one address.
+/// What a probe of one address found: etcd with its member list, or mökv with its node name.
 enum Answer {
     Etcd { list: MemberListResponse, state: State },
     Mokv { name: String },
@@ -43,12 +44,14 @@ enum Answer {
 impl Answer {
     async fn of(connector: &Connector, endpoint: &str) -> Result<Answer, CliError> {
         let client = connector.only_at(endpoint)?;
+        // Only mökv implements its native status call, so `Unimplemented` identifies etcd.
         match client.status(endpoint).await {
             Ok(status) => return Ok(Answer::Mokv { name: status.name }),
             Err(error) if error.is_unimplemented() => {}
             Err(error) => return Err(error.into()),
         }
-        // etcd 3.4 has no linearizable member list, but the list is current after this read.
+
+        // etcd 3.4 has no linearizable member list. A linearizable read first ensures that the list is current.
         let state = match catch_up(&client).await {
             Ok(_) => State::Etcd(client.clone()),
             Err(error) if error.is_unauthenticated() || error.is_permission_denied() => {
@@ -59,7 +62,7 @@ impl Answer {
         Ok(Answer::Etcd { list: client.member_list().await?, state })
     }
 
-    /// Returns the state of `member`, if this is its answer.
+    /// Returns the state of `member`, or `None` if the probed server is not that member.
     fn state_of(&self, cluster: u64, member: &pb::Member) -> Option<State> {
         match self {
             Answer::Etcd { list, state } => {
@@ -71,7 +74,7 @@ impl Answer {
 }
 
 impl Cluster {
-    /// Asks all members at once. Fails unless an endpoint runs etcd.
+    /// Probes all `endpoints` concurrently, and then locates the remaining members. Fails unless at least one endpoint runs etcd.
     pub(super) async fn find(
         connector: &Connector,
         endpoints: Vec<String>,
@@ -90,11 +93,14 @@ impl Cluster {
                 Err(error) => return Err(error),
             }
         }
+
         if let Some(error) = failure.filter(|_| answers.is_empty()) {
             return Err(error.into());
         }
+
         let list = current_list(&answers)?;
         let id = ids(list.header).0;
+
         let locate = async |listed: &pb::Member| {
             let known = answers.iter().find_map(|(endpoint, answer)| {
                 Some((endpoint.clone(), answer.state_of(id, listed)?))
@@ -110,7 +116,7 @@ impl Cluster {
         Ok(Cluster { id, members })
     }
 
-    /// Returns the client of one member. Fails unless a majority of the voters serves as etcd.
+    /// Returns the client of one voter. Fails unless a majority of the voters still serves as etcd.
     pub(super) fn quorum(&self) -> Result<Client, CliError> {
         let voters = self.members.iter().filter(|it| !it.listed.is_learner);
         let clients = Vec::from_iter(voters.clone().filter_map(Member::client));
@@ -119,6 +125,7 @@ impl Cluster {
         if serving > all / 2 {
             return Ok(clients[0].clone());
         }
+
         let others = Vec::from_iter(voters.filter_map(Member::problem)).join("; ");
         let remedy = match self.moved() {
             Some(_) => "to finish the migration, switch the other members to mokv",
@@ -137,8 +144,7 @@ impl Cluster {
         self.members.iter().find(|it| matches!(it.state, State::Mokv))
     }
 
-    /// Makes each member write all committed entries to its database, and marks those that fail as
-    /// unavailable. Returns the revision.
+    /// Makes each member write all committed entries to its database file, and marks the members that fail as unavailable. Returns the highest flushed revision.
     pub(super) async fn flush(&mut self) -> u64 {
         let flush = |member: &Member| {
             let client = member.client().cloned();
@@ -163,7 +169,7 @@ impl Member {
         if let State::Etcd(client) = &self.state { Some(client) } else { None }
     }
 
-    /// Names the member, and says why it does not serve as etcd.
+    /// Returns a message that names the member and says why it does not serve as etcd, or `None` if it does.
     pub(super) fn problem(&self) -> Option<String> {
         let name = label(&self.listed);
         match &self.state {
@@ -174,7 +180,7 @@ impl Member {
     }
 }
 
-/// Names a member in a message.
+/// Formats a member for a message: by its name, or by its id if it has not started yet.
 pub(super) fn label(member: &pb::Member) -> String {
     match member.name.as_str() {
         "" => format!("member {:x}", member.id),
@@ -182,7 +188,7 @@ pub(super) fn label(member: &pb::Member) -> String {
     }
 }
 
-/// Returns the member list of the endpoints, if possible from one with a quorum. There is an answer.
+/// Picks the member list from the probes, preferring that of a member with a quorum. Fails if no endpoint runs etcd, or if the endpoints belong to different clusters. `answers` must not be empty.
 fn current_list(answers: &[(String, Answer)]) -> Result<&MemberListResponse, CliError> {
     let lists = answers.iter().filter_map(|(endpoint, answer)| match answer {
         Answer::Etcd { list, state } => Some((endpoint, list, matches!(state, State::Etcd(_)))),
@@ -206,7 +212,7 @@ fn current_list(answers: &[(String, Answer)]) -> Result<&MemberListResponse, Cli
     }
 }
 
-/// Tries the client URLs of a member in turn.
+/// Probes the client URLs of `member` one after another, until one leads to that member. Returns the last URL that it tried, and the member's state.
 async fn dial(connector: &Connector, cluster: u64, member: &pb::Member) -> (String, State) {
     let mut last = (String::new(), "it has no client URL".to_owned());
     for url in &member.client_urls {
@@ -219,16 +225,18 @@ async fn dial(connector: &Connector, cluster: u64, member: &pb::Member) -> (Stri
     (last.0, State::Unavailable(last.1))
 }
 
-/// Waits until the member has applied all committed entries.
+/// Waits until the member has applied all committed entries, by making a linearizable read.
 async fn catch_up(client: &Client) -> Result<Option<ResponseHeader>, Error> {
     Ok(client.range(RangeRequest::new("\0").count_only()).await?.header)
 }
 
-/// Returns the revision once it is in the member's database. etcd commits that only periodically, and
-/// before it sends a snapshot. `Hash` commits too, but then reads the whole database while writes pause.
+/// Makes one member commit its pending writes to its database file, and returns the revision that the file then has at least.
+///
+/// etcd commits its database only periodically, and before it sends a snapshot, so this requests a snapshot and reads only its first chunk. `Hash` would also commit, but it then reads the whole database while writes are paused.
 async fn flush(client: &Client, expected: (u64, u64)) -> Result<u64, CliError> {
     let read = catch_up(client).await?;
     client.backup().await?.next().await?;
+    // Check the ids before and after the snapshot, in case the address leads to several members.
     if [read, catch_up(client).await?].map(ids) != [expected; 2] {
         return Err(failed!("its address also leads to other members"));
     }
@@ -240,7 +248,7 @@ fn ids(header: Option<ResponseHeader>) -> (u64, u64) {
     header.map_or((0, 0), |it| (it.cluster_id, it.member_id))
 }
 
-/// Returns the text of an error, without the claim that nothing was changed.
+/// Returns the text of an error, without the client's usual claim that nothing was changed. That claim would be false once the alarm is raised.
 pub(super) fn cause(error: &CliError) -> String {
     let text = match error {
         CliError::Client(

@@ -6,8 +6,7 @@
 //!   thaw     find the members ────────────────────► disarm the alarm ─► flush each database
 //! ```
 //!
-//! The alarm is the only state, so each command can be repeated. A server imports a database that has it
-//! (`backup/etcd/frozen.rs`).
+//! A freeze is a `CORRUPT` alarm for a reserved member id, which makes etcd reject all writes. That alarm is the only state of a migration, so each command can safely be repeated. A mökv server imports an etcd database that has the alarm (`backup/etcd/frozen.rs`).
 
 mod members;
 mod obstacles;
@@ -59,7 +58,7 @@ pub(crate) enum MigrateCommand {
     Thaw(ClientArgs),
 }
 
-/// The result of a command, beside the members.
+/// The result of a `migrate` command. It is printed together with the list of members.
 #[derive(Serialize)]
 struct Report {
     frozen: bool,
@@ -68,13 +67,14 @@ struct Report {
     data: Option<Data>,
 }
 
+/// The contents of etcd's snapshot, and the memory that mökv needs for them.
 #[derive(Serialize)]
 struct Data {
     #[serde(flatten)]
     contents: Contents,
-    /// A member with a lower memory limit refuses the import.
+    /// The memory that the existing keys need. A member with a lower memory limit rejects the import.
     min_memory_bytes: usize,
-    /// This limit leaves room for new keys and history.
+    /// A memory limit that also leaves space for new keys and history.
     recommended_memory_bytes: usize,
 }
 
@@ -92,11 +92,13 @@ pub(crate) fn run(command: &MigrateCommand) -> Result<(), CliError> {
     })
 }
 
+/// Downloads and scans a snapshot, and fails if anything blocks the migration.
 async fn check(cluster: &Cluster, args: &ClientArgs) -> Result<Report, CliError> {
     let file = download(&cluster.quorum()?).await?;
     cluster.members.iter().filter_map(Member::problem).for_each(|text| warning!("{text}"));
     v2_warning(cluster, args).await.into_iter().for_each(|text| warning!("{text}"));
-    // The connections must answer pings meanwhile.
+
+    // Scan on a blocking thread, so that the runtime can keep responding to the connections' keepalive pings.
     let scan = spawn_blocking(move || -> Result<_, backup::Error> {
         let stored = StoredCluster::read(&file)?;
         Ok((stored, Backup::open(file, false, memory_limit_bytes(0), &progress())?))
@@ -104,6 +106,7 @@ async fn check(cluster: &Cluster, args: &ClientArgs) -> Result<Report, CliError>
     let (stored, mut backup) = (scan.await.expect("a scan does not panic"))
         .map_err(|error| failed!("etcd's snapshot: {error}"))?;
     backup.warnings.drain(..).for_each(|text| warning!("{text}"));
+
     let listed = Vec::from_iter(cluster.members.iter().map(|it| it.listed.clone()));
     let mut found = obstacles::find(&listed, &stored, args);
     found.extend(backup.plan(&Target::unlimited(Kind::Mokv)).err().map(|it| it.to_string()));
@@ -111,6 +114,7 @@ async fn check(cluster: &Cluster, args: &ClientArgs) -> Result<Report, CliError>
         found.iter().for_each(|obstacle| note!("{obstacle}"));
         return Err(failed!("etcd cannot be migrated yet; nothing was changed"));
     }
+
     let min_memory_bytes = backup.min_memory_bytes();
     let recommended_memory_bytes = backup::recommended_memory_bytes(min_memory_bytes);
     let data = backup.summary.etcd.map(|contents| Data {
@@ -121,7 +125,7 @@ async fn check(cluster: &Cluster, args: &ClientArgs) -> Result<Report, CliError>
     Ok(Report { frozen: stored.is_frozen(), revision: backup.summary.revision, data })
 }
 
-/// Asks the members for keys of the v2 API, which no snapshot has. Each has its own `--enable-v2`.
+/// Returns a warning if any member has keys of the v2 API. A snapshot does not contain those, so they would be lost. Every member is asked, because each has its own `--enable-v2` setting.
 async fn v2_warning(cluster: &Cluster, args: &ClientArgs) -> Option<String> {
     let http = args.http();
     let serving = cluster.members.iter().filter(|it| it.client().is_some());
@@ -130,7 +134,7 @@ async fn v2_warning(cluster: &Cluster, args: &ClientArgs) -> Option<String> {
     spawn_blocking(move || endpoints.iter().find_map(ask)).await.expect("a request does not panic")
 }
 
-/// Saves a snapshot in a file without a name, so that a killed process leaves no secrets behind.
+/// Downloads a snapshot into an unnamed temporary file, so that a killed process leaves no copy of the data on disk.
 async fn download(client: &Client) -> Result<File, CliError> {
     let unwritable = |error| CliError::Failed(in_temporary_directory(error).to_string());
     let mut out = Paced::new(tempfile::tempfile().map_err(unwritable)?);
@@ -166,7 +170,7 @@ async fn thaw(cluster: &mut Cluster, args: &ClientArgs) -> Result<Report, CliErr
     Ok(Report { frozen: false, revision: set_frozen(cluster, args, false).await?, data: None })
 }
 
-/// Raises or disarms the alarm. Returns the revision once the databases of a majority have the change.
+/// Raises or disarms the freeze alarm. Waits until a majority of the members has written the change to its database file, and returns the revision.
 async fn set_frozen(
     cluster: &mut Cluster,
     args: &ClientArgs,
@@ -175,6 +179,7 @@ async fn set_frozen(
     let action = if frozen { AlarmAction::Activate } else { AlarmAction::Deactivate };
     let member_id = FREEZE_MEMBER_ID;
     let alarm = AlarmType::Corrupt.into();
+
     let unfinished = |error: CliError| {
         let abort = if frozen {
             format!(", or `{}` to abort", args.advice("migrate thaw"))
@@ -190,11 +195,15 @@ async fn set_frozen(
         Err(error @ Error::OutcomeUnknown { .. }) => return Err(unfinished(error.into())),
         changed => changed?,
     };
+
+    // Flush the databases, and warn about the members that have failed since the earlier warnings.
     let known = Vec::from_iter(cluster.members.iter().filter_map(Member::problem));
     let revision = cluster.flush().await;
     let client = cluster.quorum().map_err(unfinished)?;
     let problems = cluster.members.iter().filter_map(Member::problem);
     problems.filter(|it| !known.contains(it)).for_each(|text| warning!("{text}"));
+
+    // Read the alarms back, in case another client has changed them meanwhile.
     let alarms = client.alarm(AlarmRequest::default()).await.map_err(|it| unfinished(it.into()))?;
     let alarms = Vec::from_iter(alarms.iter().map(|it| (it.member_id, it.alarm)));
     if alarms.contains(&(member_id, alarm)) != frozen {
@@ -202,6 +211,7 @@ async fn set_frozen(
             "another client has changed the alarm; stop it, and run this command again"
         ));
     }
+
     alarms
         .into_iter()
         .filter_map(|alarm| obstacles::other_alarm(alarm, args))
@@ -220,13 +230,16 @@ fn print(cluster: &Cluster, report: &Report, args: &ClientArgs) -> Result<(), Cl
         };
         [listed.name.clone(), format!("{:x}", listed.id), endpoint.clone(), state.to_owned()]
     });
+
     let mut json = serde_json::json!(report);
     json["members"] = serde_json::Value::from_iter(rows.clone().map(|[name, id, endpoint, state]| {
         serde_json::json!({ "name": name, "id": id, "endpoint": endpoint, "state": state })
     }));
+
     let rows = rows.map(|row| row.map(|cell| escape(cell.as_bytes()).into_owned()));
     let header = ["NAME", "ID", "ENDPOINT", "STATE"];
     print_rows(args.output.unwrap_or(Format::Table), &header, rows, &json)?;
+
     let Report { frozen, revision, data } = report;
     if let Some(Data { contents, min_memory_bytes, recommended_memory_bytes }) = data {
         let mib = min_memory_bytes.div_ceil(1 << 20);

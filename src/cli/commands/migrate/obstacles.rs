@@ -1,7 +1,6 @@
-//! Decides whether the members and alarms of an etcd cluster allow a migration in place.
+//! Finds the members and alarms of an etcd cluster that block a migration in place, for `mokv migrate check`.
 //!
-//! The import reads the members from the database, which can differ from the member list of an
-//! older etcd. For example, 3.5.1 to 3.5.19 store no promotion of a learner.
+//! mökv imports the members from etcd's database, which in an older etcd can differ from the member list that it reports. For example, 3.5.1 to 3.5.19 do not store the promotion of a learner.
 
 use std::collections::BTreeSet;
 
@@ -12,10 +11,11 @@ use crate::backup::{FREEZE_MEMBER_ID, StoredCluster};
 use crate::cli::client::ClientArgs;
 use crate::cli::quoting::quote;
 
-/// Returns each obstacle with its remedy. `listed` is the response of `MemberList`.
+/// Returns a message with a remedy for each problem that blocks the migration. `listed` is the response of `MemberList`, and `stored` is what etcd's database contains.
 pub(super) fn find(listed: &[Member], stored: &StoredCluster, client: &ClientArgs) -> Vec<String> {
     let mut found =
         Vec::from_iter(stored.alarms.iter().filter_map(|alarm| other_alarm(*alarm, client)));
+
     for member in listed {
         let name = label(member);
         let id = member.id;
@@ -27,6 +27,7 @@ pub(super) fn find(listed: &[Member], stored: &StoredCluster, client: &ClientArg
             found.push(format!("{name} is a learner; promote it, or run `{remove}`"));
         }
     }
+
     let mut names = BTreeSet::new();
     let shared = listed.iter().map(|it| &it.name).filter(|it| !it.is_empty() && !names.insert(*it));
     found.extend(BTreeSet::from_iter(shared).iter().map(|name| {
@@ -35,7 +36,8 @@ pub(super) fn find(listed: &[Member], stored: &StoredCluster, client: &ClientArg
             quote(name)
         )
     }));
-    // Up to 3.5, etcd lists the members of its v2 store, and the database may have others.
+
+    // Up to 3.5, etcd reports the member list from its v2 store, which may differ from the database that mökv will import. Report each member on which the two disagree.
     let seat = |id, urls: &[String], learns| (id, BTreeSet::from_iter(urls.to_vec()), learns);
     let listed = listed.iter().map(|it| seat(it.id, &it.peer_urls, it.is_learner));
     let stored = stored.members.iter().map(|it| seat(it.id, &it.peer_urls, it.is_learner));
@@ -50,7 +52,7 @@ pub(super) fn find(listed: &[Member], stored: &StoredCluster, client: &ClientArg
     found
 }
 
-/// Returns a warning if this response to `GET /v2/keys/` shows keys, or hides them behind a login.
+/// Returns a warning if this response to `GET /v2/keys/` lists keys, or requires a login and so may hide some.
 pub(super) fn v2_keys((status, body): (u16, String)) -> Option<String> {
     let finding = match status {
         200 if body.contains(r#""nodes":[{"#) => "has",
@@ -63,7 +65,7 @@ pub(super) fn v2_keys((status, body): (u16, String)) -> Option<String> {
     ))
 }
 
-/// Describes an alarm, unless it is that of a freeze.
+/// Returns a message with a remedy for an alarm, or `None` for the alarm that `mokv migrate freeze` raises.
 pub(super) fn other_alarm((member, kind): (u64, i32), client: &ClientArgs) -> Option<String> {
     let name = AlarmType::try_from(kind).map_or("of an unknown type", |it| it.as_str_name());
     ((member, kind) != (FREEZE_MEMBER_ID, AlarmType::Corrupt.into())).then(|| {
@@ -83,7 +85,7 @@ mod tests {
 
     type Change = fn(&mut Vec<Member>, &mut StoredCluster);
 
-    /// Returns the causes of the obstacles after a change to a healthy cluster.
+    /// Applies `change` to a healthy cluster, and returns the causes of the resulting blockers.
     fn causes(change: Change) -> Vec<String> {
         let mut listed = Vec::new();
         let mut stored = StoredCluster::default();

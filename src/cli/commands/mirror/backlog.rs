@@ -1,8 +1,6 @@
-//! Holds the changes that wait for the target, and merges them into transactions. Does no I/O.
+//! Queues the source's changes that `mokv mirror` has not yet written to the target, and merges them into transactions. Does no I/O.
 //!
-//! A transaction has whole consecutive revisions, with the last change of each key. So the target only shows
-//! states that the source has had. Only a revision that does not fit into a transaction is split.
-//! The compares of a transaction are chained in inner transactions (`commands/batch.rs`).
+//! A transaction covers whole consecutive revisions, and has only the last change of each key. So the target only ever shows states that the source has had. The exception is a revision that does not fit into one transaction, which is split. A transaction can have hundreds of keys, because its compares are chained in inner transactions (`commands/batch.rs`).
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -10,19 +8,20 @@ use super::ledger::Change;
 use crate::cli::commands::batch::MAX_CHAINED_KEYS;
 use crate::cli::commands::flight::Write;
 
-/// The most bytes of a transaction with several keys. By default, a server accepts 1.5 MiB.
+/// The maximum size of a transaction with several keys. It stays below the 1.5 MiB that a server accepts by default.
 const MAX_TXN_BYTES: usize = 1 << 20;
-/// The bytes of a change in a request or in memory, beside its key and its value.
+/// The estimated bytes that a change takes in a request or in memory, in addition to its key and its value.
 const OVERHEAD_BYTES: usize = 96;
-/// The size at which the mirror stops reading. Further changes wait in the source's history.
+/// When the backlog reaches this size, the mirror stops reading from the source. Later changes wait in the source's history.
 const MAX_BYTES: usize = 8 << 20;
 
+/// The changes that were read from the source and not yet written to the target, in revision order.
 pub(super) struct Backlog {
     waiting: VecDeque<Waiting>,
     bytes: usize,
-    /// The most changes of a transaction. It falls if the target has lower limits than the defaults.
+    /// The maximum number of changes in a transaction. It shrinks if the target has lower limits than the defaults.
     most_keys: usize,
-    /// The last revision that the target has refused alone. No other is split for `most_keys`.
+    /// The last revision that the target rejected as too large even on its own. Only this revision is split to obey `most_keys`; any other is first tried whole.
     refused: u64,
 }
 
@@ -32,7 +31,7 @@ struct Waiting {
     arrived_ms: u64,
 }
 
-/// Returns the size of a change in a request, which has its key twice.
+/// Estimates the size of a change in a request. The key counts twice, because it is in both the compare and the write.
 fn cost(change: &Change) -> usize {
     change.bytes() + change.key.len() + OVERHEAD_BYTES
 }
@@ -49,10 +48,10 @@ impl Backlog {
         Backlog { waiting: VecDeque::new(), bytes: 0, most_keys: MAX_CHAINED_KEYS, refused: 0 }
     }
 
-    /// Appends whole revisions.
+    /// Appends `changes`, which are pairs of a revision and a change. They must consist of whole revisions.
     pub(super) fn push(&mut self, changes: &[(u64, Change)], now_ms: u64) {
         for events in changes.chunk_by(|a, b| a.0 == b.0) {
-            // A revision can put a key and then delete it. No part of it may show that put.
+            // A revision can put a key and then delete it. Merge first, so that the put never becomes visible even if the revision is split later.
             for change in merged(events.iter().map(|(_, change)| change.clone())) {
                 self.bytes += cost(&change);
                 self.waiting.push_back(Waiting {
@@ -68,13 +67,16 @@ impl Backlog {
         self.bytes >= MAX_BYTES
     }
 
-    /// Returns the next transaction, and the number of waiting changes that it covers.
+    /// Returns the changes for the next transaction, and the number of queued changes that they cover. Removes nothing; call [`Backlog::pop`] once the transaction has succeeded.
     pub(super) fn front(&self) -> Option<(Vec<Change>, usize)> {
         let first = self.waiting.front()?;
+
+        // The first revision may exceed `most_keys`, unless the target has already rejected it.
         let stays_whole =
             |it: &&Waiting| it.revision == first.revision && it.revision != self.refused;
         let own = self.waiting.iter().take(MAX_CHAINED_KEYS).take_while(stays_whole).count();
 
+        // Count the changes that fit. The first one always does, however large it is.
         let mut bytes = cost(&first.change);
         let further = self.waiting.iter().take(self.most_keys.max(own)).skip(1).take_while(|it| {
             bytes += cost(&it.change);
@@ -82,18 +84,19 @@ impl Backlog {
         });
         let fitting = 1 + further.count();
 
+        // If the limit falls inside a revision, stop before that revision. Split it only if it is the first.
         let cut = self.waiting.get(fitting).map(|it| it.revision);
         let whole = self.waiting.range(..fitting).filter(|it| Some(it.revision) != cut).count();
         let count = if whole > 0 { whole } else { fitting };
         Some((merged(self.waiting.range(..count).map(|it| it.change.clone())).collect(), count))
     }
 
-    /// Removes the changes of a transaction that is done.
+    /// Removes the first `count` changes, after their transaction has succeeded.
     pub(super) fn pop(&mut self, count: usize) {
         self.bytes -= self.waiting.drain(..count).map(|it| cost(&it.change)).sum::<usize>();
     }
 
-    /// Notes that the target has refused a transaction of this many changes for its size.
+    /// Halves the transaction size after the target rejected the first `count` changes as too large. If they all belong to one revision, allows that revision to be split.
     pub(super) fn shrink(&mut self, count: usize) {
         self.most_keys = (count / 2).max(1);
         if self.waiting[count - 1].revision == self.waiting[0].revision {

@@ -1,4 +1,4 @@
-//! Makes the calls of a mirror to its two clusters, and renames the keys between them.
+//! Implements the calls of `mokv mirror` against real source and target clusters, and rewrites the key prefix between them.
 
 use std::time::{Duration, Instant};
 
@@ -15,10 +15,9 @@ use super::ledger::Change;
 use super::sides::{Fault, Feed, Listing, Sides, Update};
 use crate::cli::exit::{failed, note, warning};
 
-/// The time without events after which a watch passes on its progress.
+/// If a watch delivers no event for this long, its progress revision is passed on as an empty update.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
-/// A list after a compaction must have one in this many of the copied keys, if there are as many. An etcd that has come
-/// back empty keeps its id, and once it has passed and compacted the mirror's revision, only its keys tell.
+/// When the mirror lists the source again, at least one in this many of the copied keys must still exist, rounded down. Otherwise the mirror fails instead of deleting them. An etcd that has lost its data keeps its cluster id, and once it has passed and compacted the mirror's revision, the missing keys are the only sign of the loss.
 const KEPT_ONE_IN: usize = 16;
 
 pub(super) struct Clusters {
@@ -31,11 +30,11 @@ pub(super) struct Clusters {
 pub(super) struct Cluster {
     pub(super) client: Client,
     pub(super) prefix: Bytes,
-    /// The id that it had at the start of the mirror.
+    /// The cluster id at the start of the mirror. A different id later means that the cluster was replaced.
     pub(super) id: u64,
 }
 
-/// The prefixes of the source and of the target.
+/// Replaces the first prefix by the second at the start of a key.
 #[derive(Clone)]
 struct Renaming(Bytes, Bytes);
 
@@ -66,7 +65,7 @@ impl Cluster {
         Keys::prefix(&self.prefix)
     }
 
-    /// Makes the cheapest read that the user may make: of one key, at a revision or, with 0, at the present.
+    /// Counts a single key at `revision`, or at the latest revision if that is 0. This is the cheapest read that a user with access to only the prefix may make, and its response has the cluster's id and revision.
     pub(super) async fn probe(&self, revision: u64) -> Result<RangeResponse, Error> {
         let first = RangeRequest::new(self.keys()).key;
         self.client.range(RangeRequest::new(first).at_revision(revision).count_only()).await
@@ -78,19 +77,19 @@ impl Cluster {
         })
     }
 
-    /// Returns whether a read at `revision` has failed because the cluster does not have that revision any more.
+    /// Returns whether `error`, from a read at `revision`, means that the cluster no longer has that revision: it was compacted, or the cluster was rolled back to before it.
     async fn has_lost(&self, revision: u64, error: &Error) -> bool {
         let is_ahead = async || self.probe(0).await.is_ok_and(|now| now.revision() < revision);
         error.is_compacted() || matches!(error, Error::Invalid { .. }) && is_ahead().await
     }
 
-    /// Reads all keys at a revision, or with 0 at the present. A task reads ahead while the caller writes.
+    /// Streams the keys below the prefix at `revision`, or at the latest revision if that is 0. A background task reads the next page while the caller processes the current one.
     fn pages(&self, revision: u64, side: fn(Error) -> Fault) -> Feed<Vec<KeyValue>> {
         let cluster = self.clone();
         let (sender, mut receiver) = mpsc::channel(1);
         let mut pages = self.client.pages(RangeRequest::new(self.keys()).at_revision(revision));
         tokio::spawn(async move {
-            // The permit comes first, so only one page waits.
+            // Reserve the channel's slot before reading, so that at most one page is buffered.
             while let Ok(permit) = sender.reserve().await {
                 match pages.next().await {
                     Ok(None) => return,
@@ -107,7 +106,7 @@ impl Cluster {
 }
 
 impl Clusters {
-    /// Returns the revision of the source. Fails if either side is another cluster than at the start.
+    /// Returns the source's latest revision. Fails if the id of either cluster has changed since the start.
     pub(super) async fn probe(&self) -> Result<u64, Fault> {
         let (source, target) = tokio::join!(self.source.probe(0), self.target.probe(0));
         let source = source.map_err(Fault::Source)?;
@@ -124,7 +123,7 @@ impl Clusters {
         WatchCreateRequest::new(self.source.keys()).start_revision(revision + 1)
     }
 
-    /// Passes on the result of a read of the source at `revision`.
+    /// Converts the result of a read of the source at `revision`. If the source no longer has that revision, the error is [`Fault::Lost`].
     async fn of_revision<T>(&self, revision: u64, read: Result<T, Error>) -> Result<T, Fault> {
         match read {
             Err(error) if self.source.has_lost(revision, &error).await => Err(Fault::Lost),
@@ -132,8 +131,7 @@ impl Clusters {
         }
     }
 
-    /// Fails unless the source still has `revision`. A watch may start at the compacted revision, and silently
-    /// lack its deletes.
+    /// Fails if the source no longer has `revision`. Call it after starting a watch: a watch that starts exactly at the compacted revision succeeds, but silently misses the deletes of that revision.
     async fn check_has(&self, revision: u64) -> Result<(), Fault> {
         self.of_revision(revision, self.source.probe(revision).await).await.map(drop)
     }
@@ -157,7 +155,7 @@ impl Sides for Clusters {
             let counted = client.range(count).await.map_err(Fault::Source)?;
             (counted.revision(), counted.count.cast_unsigned())
         } else {
-            // Keys with a lease count too: a registry has no others, and its subscribers depend on them.
+            // Check that the source has not lost its data, by looking for the keys that were already copied. Include keys with a lease: a service registry has no others, and its subscribers depend on them.
             let back = Renaming(self.target.prefix.clone(), prefix.clone());
             let known = Vec::from_iter(known.into_iter().map(|key| back.key(key)));
             let listed =
@@ -254,7 +252,7 @@ impl Sides for Clusters {
     async fn grant(&self, id: i64, ttl: Duration) -> Result<Duration, Fault> {
         let grant = async || self.target.client.grant_with_id(id, ttl).await.map(|it| it.ttl);
         match grant().await {
-            // The lease exists, unless it has just expired or the request is wrong.
+            // The grant is invalid if the lease already exists, so renew it instead. If the renewal finds no lease, it has just expired or the request is really invalid; a second grant settles which.
             Err(Error::Invalid { .. }) => match self.renew(id).await? {
                 Some(ttl) => Ok(ttl),
                 None => grant().await.map_err(Fault::Target),

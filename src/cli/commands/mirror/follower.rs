@@ -1,14 +1,13 @@
-//! Leads a mirror through its stages.
+//! Drives `mokv mirror` through its stages: it lists the source, catches up with its history, and then watches it.
 //!
 //! ```text
-//!   survey ──> list ──> catch up ──> watch ── a signal ──> catch up ──> the end
-//!               ^          │           │                      │
-//!               └──────────┴───────────┴──────────────────────┘
-//!                 the source has compacted its changes, or a lease has expired in the target
+//!   initial scan ──> list ──> catch up ──> watch ── a signal ──> catch up ──> exit
+//!                     ^          │           │                      │
+//!                     └──────────┴───────────┴──────────────────────┘
+//!                       the source has compacted its changes, or a lease has expired in the target
 //! ```
 //!
-//! A list writes only the keys that differ from the ledger, in many batches at once. Its deletes come last, so that
-//! a service that has changed its key is never missing. The other stages have one transaction in flight.
+//! The list stage writes only the keys that differ from the ledger, the mirror's record of what it has written, and sends many batches concurrently. It makes its deletes last, so that a service which has registered under a new key is never missing from the target. The other stages have one transaction in flight at a time.
 
 use std::cell::{Cell, RefCell};
 use std::future::pending;
@@ -23,11 +22,11 @@ use super::sides::{Fault, Feed, Listing, Sides, Update};
 use super::writer::Writer;
 use crate::cli::commands::flight::{Failure, batches, write_all, write_batches};
 
-/// The mirror has caught up once it writes all changes up to the present within this time.
+/// The mirror counts as caught up once a round of catching up takes at most this long.
 const CAUGHT_UP_MS: u64 = 1_000;
-/// The pause between two looks for a reason to leave a watch.
+/// How often the mirror checks whether it must leave a watch, because it is stopping or leases have expired.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// The pause before a further list, so that a source that compacts at once is not read without a rest.
+/// The delay before the source is listed again. It prevents a busy loop if the source compacts its history immediately.
 const RELIST_PAUSE: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,11 +36,12 @@ pub(super) enum Stage {
     Following,
 }
 
+/// Reads the source, and passes its changes to the writer.
 pub(super) struct Follower<'a, S> {
     pub(super) writer: Writer<'a, S>,
     pub(super) backlog: RefCell<Backlog>,
     pub(super) stage: Cell<Stage>,
-    /// All changes of the source up to this revision are written, or wait in the backlog.
+    /// All changes of the source up to this revision have been written, or are queued in the backlog.
     pub(super) revision: Cell<u64>,
 }
 
@@ -55,7 +55,7 @@ impl<'a, S: Sides> Follower<'a, S> {
         }
     }
 
-    /// Copies and follows the keys. Succeeds once the mirror is stopping, and has all changes from before that.
+    /// Copies the keys and follows their changes, while renewing their leases. Returns successfully once the mirror was asked to stop, and has written all changes from before that.
     pub(super) async fn run(&self) -> Result<(), Fault> {
         let follow = async {
             loop {
@@ -79,6 +79,7 @@ impl<'a, S: Sides> Follower<'a, S> {
         }
     }
 
+    /// Runs the stages once. Returns [`Fault::Lost`] if the caller must start again with a new listing.
     async fn copy_and_follow(&self) -> Result<(), Fault> {
         let Writer { sides, ledger, is_stopping, .. } = &self.writer;
         self.list().await?;
@@ -98,7 +99,7 @@ impl<'a, S: Sides> Follower<'a, S> {
 
         if is_stopping.get() {
             self.catch_up().await?;
-            // This finds any lease that has expired unnoticed, and gives the others their whole time.
+            // Renew all leases one last time. That detects any lease that has expired unnoticed, and leaves the others with their full time to live.
             let leases = Vec::from_iter(ledger.borrow().leases.due(u64::MAX));
             self.writer.renew(leases).await?;
             if !ledger.borrow().has_expired_keys() {
@@ -108,7 +109,7 @@ impl<'a, S: Sides> Follower<'a, S> {
         Err(Fault::Lost)
     }
 
-    /// Makes the target equal to the present keys of the source.
+    /// Lists the current keys of the source, and makes the target equal to them.
     async fn list(&self) -> Result<(), Fault> {
         let Writer { sides, ledger, .. } = &self.writer;
         let known = || ledger.borrow().copied_keys();
@@ -117,6 +118,7 @@ impl<'a, S: Sides> Follower<'a, S> {
         self.revision.set(revision);
         ledger.borrow_mut().begin_list();
 
+        // Write the keys that differ. An error of the source ends the stream of pages, and is returned once the batches in flight have completed.
         let fault = Cell::new(None);
         let mut done = 0;
         self.stage.set(Stage::Listing { done, keys });
@@ -124,12 +126,15 @@ impl<'a, S: Sides> Follower<'a, S> {
             let page = self.writer.patiently(async || pages.next().await.transpose()).await;
             Some((page.map_err(|it| fault.set(Some(it))).ok()??, pages))
         });
+
         let puts = pages.flat_map(|mut page| {
             self.stage.set(Stage::Listing { done, keys });
             done += page.len() as u64;
-            page.retain(|put| ledger.borrow_mut().list(put));
+            page.iter().for_each(|put| ledger.borrow_mut().mark_listed(&put.key));
+            page.retain(|put| ledger.borrow().needs_write(put));
             stream::iter(batches(page).map(Ok))
         });
+
         let timeout = Options::default().timeout;
         write_batches(puts, timeout, async |batch, _| self.writer.write(batch).await)
             .await
@@ -138,6 +143,7 @@ impl<'a, S: Sides> Follower<'a, S> {
             return Err(fault);
         }
 
+        // The listing is complete, so any key that it lacked was deleted in the source.
         let gone = ledger.borrow().unlisted();
         let deletes = gone.into_iter().map(|key| Change { key, value: None, lease: 0 });
         write_all(deletes, timeout, async |batch| self.writer.write(batch).await)
@@ -145,7 +151,7 @@ impl<'a, S: Sides> Follower<'a, S> {
             .map_err(Fault::Other)
     }
 
-    /// Writes all changes up to the present. Returns whether another round would gain little.
+    /// Writes all changes up to the source's current revision. Returns true if the mirror can now switch to a watch: the round was quick, or the source's history is not available and the keys were listed instead.
     async fn catch_up(&self) -> Result<bool, Fault> {
         let sides = self.writer.sides;
         let began_ms = self.writer.sides.now_ms();
@@ -157,8 +163,7 @@ impl<'a, S: Sides> Follower<'a, S> {
         Ok(sides.now_ms() - began_ms <= CAUGHT_UP_MS)
     }
 
-    /// Writes the updates of a feed until it ends or `is_over`, and reads on while a transaction is in flight.
-    /// Empties the backlog also if the feed fails.
+    /// Writes the updates of `feed` until the feed ends or `is_over` returns true. Keeps reading while a transaction is in flight. Even if the feed fails, the backlog is written completely before the error is returned.
     async fn follow(
         &self,
         mut feed: Feed<Update>,
@@ -196,8 +201,7 @@ impl<'a, S: Sides> Follower<'a, S> {
         }
     }
 
-    /// Adds the next update to the backlog. Returns the result of the feed instead, if that is over. Cancelling
-    /// the call loses no update.
+    /// Adds the next update of `feed` to the backlog, and returns `None`. If the feed has ended or failed, or `is_over` returns true, returns the final result instead. Cancelling the call loses no update.
     async fn receive(
         &self,
         feed: &mut Feed<Update>,

@@ -1,8 +1,6 @@
-//! Schedules the renewals of the leases that have mirrored keys. Does no I/O.
+//! Schedules the renewals of the leases that `mokv mirror` holds in the target for its copied keys. Does no I/O.
 //!
-//! A renewal does not ask the source, whose deletes end the keys. So the entries of a registry outlast an outage
-//! of the source, and end by themselves if the mirror dies. A lease without mirrored keys is left to expire,
-//! because a program that has moved may use it.
+//! The mirror renews a lease without checking it in the source: when the lease ends there, the source's deletes remove the keys from the target too. So the entries of a service registry survive an outage of the source, and still expire if the mirror dies. A lease that has no mirrored keys left is not revoked but left to expire, because a program that has moved to the target may be using it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,20 +13,21 @@ pub(super) struct Leases {
     by_id: BTreeMap<i64, Lease>,
     /// The times of the next renewals, with their leases.
     schedule: BTreeSet<(u64, i64)>,
-    /// The number of answers so far that have shown a lease to exist.
+    /// The number of grants and renewals that have succeeded so far. It orders them relative to concurrent calls.
     confirmations: u64,
 }
 
 #[derive(Default)]
 struct Lease {
+    /// The number of ledger entries that refer to this lease.
     keys: usize,
-    /// `None` while the target is not known to have the lease.
+    /// The time of the next renewal, or `None` while the target is not known to have the lease.
     due_ms: Option<u64>,
-    /// The number of its last confirmation.
+    /// The value of [`Leases::confirmations`] after this lease's last successful grant or renewal.
     confirmation: u64,
 }
 
-/// The moment at which a call for a lease began.
+/// Captures the time and the confirmation count at the start of a grant or a renewal, for handling its response.
 #[derive(Clone, Copy)]
 pub(super) struct Asked {
     id: i64,
@@ -37,10 +36,12 @@ pub(super) struct Asked {
 }
 
 impl Leases {
+    /// Counts one more key for the lease.
     pub(super) fn attach(&mut self, id: i64) {
         self.by_id.entry(id).or_default().keys += 1;
     }
 
+    /// Counts one key less for the lease. After its last key, the lease is no longer renewed.
     pub(super) fn detach(&mut self, id: i64) {
         let lease = self.by_id.get_mut(&id).expect("the lease has a key");
         lease.keys -= 1;
@@ -50,7 +51,7 @@ impl Leases {
         }
     }
 
-    /// Notes that the target has a lease at the start. It may be about to expire.
+    /// Records that the target already has this lease when the mirror starts. Its renewal is due at once, because it may be about to expire.
     pub(super) fn adopt(&mut self, id: i64) {
         self.reschedule(id, Some(0));
     }
@@ -65,12 +66,12 @@ impl Leases {
         self.schedule.range(..=(now_ms, i64::MAX)).map(|(_, id)| *id)
     }
 
-    /// Begins a grant or a renewal.
+    /// Returns the token for a grant or a renewal that starts now. Pass it to [`Leases::confirm`] or [`Leases::lose`] with the result.
     pub(super) fn ask(&self, id: i64, now_ms: u64) -> Asked {
         Asked { id, now_ms, confirmations: self.confirmations }
     }
 
-    /// Notes that a grant or a renewal has succeeded.
+    /// Records that a grant or a renewal succeeded, and schedules the next renewal.
     pub(super) fn confirm(&mut self, asked: Asked, ttl: Duration) {
         let Some(lease) = self.by_id.get_mut(&asked.id) else { return };
         self.confirmations += 1;
@@ -78,8 +79,7 @@ impl Leases {
         self.reschedule(asked.id, Some(asked.now_ms + ttl.as_millis() as u64 / RENEWALS_PER_TTL));
     }
 
-    /// Notes that a renewal has found no lease. The lease stays in the schedule if another call has confirmed it
-    /// meanwhile: that may have been a new grant.
+    /// Records that a renewal did not find the lease, and stops renewing it. Does nothing if another call has confirmed the lease since this one started, because that call may have granted it again.
     pub(super) fn lose(&mut self, asked: Asked) {
         if self.by_id.get(&asked.id).is_some_and(|it| it.confirmation <= asked.confirmations) {
             self.reschedule(asked.id, None);

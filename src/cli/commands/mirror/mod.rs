@@ -1,14 +1,12 @@
-//! Copies a prefix from another cluster, and follows it until it is stopped: `mokv mirror`.
+//! Copies a prefix from another cluster, and follows its changes until the operator stops it: `mokv mirror`.
 //!
 //! ```text
-//!   source ── lists and watches ──> follower ──> backlog ──> writer ── transactions that compare ──> target
+//!   source ── lists and watches ──> follower ──> backlog ──> writer ── guarded transactions ──> target
 //!                                                              │
 //!                                                       ledger and leases
 //! ```
 //!
-//! `ledger`, `leases` and `backlog` decide, and do no I/O. `survey`, `follower` and `writer` call the clusters only
-//! through `sides`, so the seeded tests run them on a model. The mirror never writes to the source, and keeps no
-//! state outside its process.
+//! `ledger` records which keys the mirror has written, `leases` schedules their renewals, and `backlog` merges changes into transactions. These three do no I/O. `survey`, `follower` and `writer` call the clusters only through the trait in `sides`, so the seeded tests can run them against a model. The mirror never writes to the source, and keeps no state outside its process.
 
 mod backlog;
 mod clusters;
@@ -111,7 +109,7 @@ let revision = follower.revision.get();
     })
 }
 
-/// Calls both clusters once, so that a wrong address or user ends the command instead of looking like an outage.
+/// Calls both clusters once, and records their ids. A wrong address or user thus fails the command at once. Later calls are retried during an outage, and a wrong address would look like one.
 async fn connect(args: &MirrorArgs, source: Client, target: Client) -> Result<Clusters, CliError> {
     let prefix = args.prefix.clone().unwrap_or_default();
     let target = Cluster {

@@ -1,4 +1,4 @@
-//! Tells the operator how far a mirror is, and which keys it has left to other clients.
+//! Reports the progress and the lag of `mokv mirror` on stderr, and the keys that it has skipped because other clients changed them.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -14,21 +14,21 @@ use super::sides::{Fault, Sides};
 use crate::cli::exit::{CliError, note, warning};
 use crate::cli::quoting::quote;
 
-/// The pause between two updates of the state, and between two reads of the source's revision.
+/// The interval at which the status line is updated and the source's revision is polled.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// The time between two lines with the state, if stderr is no terminal.
+/// The minimum time between two status lines if stderr is not a terminal.
 const LINE_INTERVAL_MS: u64 = 5_000;
-/// The most reads of the source's revision that are remembered: those of a day.
+/// The maximum number of polled revisions that are remembered. This covers one day.
 const MAX_PROBES: usize = 2 * 24 * 3600;
-/// The most keys of each kind of conflict that are named.
+/// The maximum number of keys that are printed for each kind of conflict. Any more are only counted.
 const MAX_NAMED_KEYS: u64 = 100;
 
 pub(super) struct Report<'a> {
     follower: &'a Follower<'a, Clusters>,
-    /// The source's revisions, with the times at which it had them. They date a change that arrives late.
+    /// The polled revisions of the source, each with the time of its poll. They show how old a change already was when it arrived, so that the lag includes that time.
     probes: RefCell<VecDeque<(u64, u64)>>,
     is_source_silent: Cell<bool>,
-    /// The number of keys with a put that was left out.
+    /// The number of keys for which a put was skipped.
     pub(super) puts_left_out: Cell<u64>,
     pub(super) deletes_left_out: Cell<u64>,
 }
@@ -39,7 +39,7 @@ impl<'a> Report<'a> {
         Report { follower, probes, is_source_silent, puts_left_out, deletes_left_out }
     }
 
-    /// Shows the state in a terminal, and else prints it from time to time if it has changed.
+    /// Keeps a status line updated on a terminal. Without a terminal, prints the status periodically if it has changed.
     pub(super) async fn show(&self) -> ! {
         let line = ProgressBar::new_spinner();
         let sides = self.follower.writer.sides;
@@ -60,7 +60,7 @@ impl<'a> Report<'a> {
         }
     }
 
-    /// Keeps reading the source's revision. Ends only if a cluster has been replaced.
+    /// Polls the source's revision forever. Returns an error only if one of the clusters was replaced.
     pub(super) async fn probe(&self) -> CliError {
         let sides = self.follower.writer.sides;
         loop {
@@ -80,24 +80,32 @@ impl<'a> Report<'a> {
         }
     }
 
+    /// Takes the new conflicts from the ledger, counts them, and prints the first [`MAX_NAMED_KEYS`] of each kind.
     pub(super) fn name_conflicts(&self) {
         let conflicts = std::mem::take(&mut self.follower.writer.ledger.borrow_mut().conflicts);
-        let is_named = |count: &Cell<u64>| count.replace(count.get() + 1) < MAX_NAMED_KEYS;
         for conflict in conflicts {
+            let count = match conflict {
+                Conflict::PutLeftOut(_) => &self.puts_left_out,
+                Conflict::DeleteLeftOut(_) => &self.deletes_left_out,
+            };
+            count.set(count.get() + 1);
+            if count.get() > MAX_NAMED_KEYS {
+                continue;
+            }
+
             match conflict {
-                Conflict::PutLeftOut(key) if is_named(&self.puts_left_out) => {
+                Conflict::PutLeftOut(key) => {
                     warning!(
                         "leaving out the puts of {}: another client has changed it in the target",
                         quote(&key)
                     );
                 }
-                Conflict::DeleteLeftOut(key) if is_named(&self.deletes_left_out) => {
+                Conflict::DeleteLeftOut(key) => {
                     note!(
                         "the source has deleted {}; it stays as another client has left it",
                         quote(&key)
                     );
                 }
-                _ => {}
             }
         }
     }
@@ -112,7 +120,7 @@ impl<'a> Report<'a> {
         }
     }
 
-    /// Returns the age of the oldest change that waits for the target.
+    /// Returns the age of the oldest change that is not yet written to the target. The age counts from its arrival, or from the first poll that saw its revision if that was earlier.
     fn lag_ms(&self) -> u64 {
         let Some((revision, arrived_ms)) = self.follower.backlog.borrow().oldest() else {
             return 0;

@@ -1,5 +1,4 @@
-//! The calls that a mirror makes, and their failures. `clusters` makes them over the network, and the tests
-//! on a model.
+//! Defines the interface through which `mokv mirror` reaches its two clusters, the clock and the operator, and the errors of those calls. `clusters` implements it over the network, and the tests implement it with a model.
 
 use std::time::Duration;
 
@@ -11,7 +10,7 @@ use mokv_client::{Error, KeyValue, RangeRequest, TxnRequest};
 use super::ledger::Change;
 use crate::cli::exit::{CliError, Exit, failed};
 
-/// The pages of a list, or the updates of a watch. It can be polled again after an outage.
+/// A stream of the pages of a listing, or of the updates of a watch. After it yields an outage error, it can be polled again to continue.
 pub(super) type Feed<T> = LocalBoxStream<'static, Result<T, Fault>>;
 
 /// The keys of the source at one revision.
@@ -23,37 +22,39 @@ pub(super) struct Listing {
 
 /// The next changes of the source, as whole revisions.
 pub(super) struct Update {
-    /// Each change with its revision. There may be none.
+    /// The changes, each with its revision. This is empty if the update only reports progress.
     pub(super) changes: Vec<(u64, Change)>,
-    /// The source has no further change up to this revision.
+    /// With this update, all changes of the source up to this revision have been delivered.
     pub(super) revision: u64,
 }
 
-/// The reason why a step of the mirror has not ended well.
+/// The reason why a step of the mirror failed.
 #[derive(Debug)]
 pub(super) enum Fault {
-    /// The revision that was being read is compacted, or its cluster has gone back.
+    /// The mirror must list the source again: the revision that it was reading was compacted or rolled back, or keys have expired in the target.
     Lost,
-    /// An old etcd tells where a history ends only to a user who may read all keys.
+    /// The source's history cannot be read. An old etcd reports where a history ends only to a user who may read all keys.
     NoHistory,
     Source(Error),
     Target(Error),
     Other(CliError),
 }
 
-/// The source, the target, the clock and the operator. All keys have their names in the target.
+/// All I/O of the mirror: the source, the target, the clock and messages to the operator. Keys that are read from the source are already rewritten to the target's prefix.
 pub(super) trait Sides {
-    /// Lists the present keys of the source. Fails if it has gone back behind a copy of `revision` with the keys `known`.
+    /// Lists the current keys of the source. `known` are the keys that the mirror has copied as of `revision`; the call fails if the source was rolled back and has lost them.
     async fn list_source(&self, revision: u64, known: Vec<Bytes>) -> Result<Listing, Fault>;
-    /// Returns the changes after `revision`, up to the present.
+    /// Returns the source's changes after `revision`. The stream ends at the source's current revision.
     async fn history(&self, revision: u64) -> Result<Feed<Update>, Fault>;
-    /// Returns the changes after `revision`, without an end.
+    /// Returns the source's changes after `revision`, as an endless stream.
     async fn watch(&self, revision: u64) -> Result<Feed<Update>, Fault>;
-    /// Returns the time to live that the source has granted, or `None` if the lease has ended.
+    /// Returns the time to live with which the source granted the lease, or `None` if the lease has ended there.
     async fn source_ttl(&self, id: i64) -> Result<Option<Duration>, Fault>;
 
     fn list_target(&self) -> Feed<Vec<KeyValue>>;
+    /// Reads one key from the target.
     async fn get(&self, request: RangeRequest) -> Result<Option<KeyValue>, Fault>;
+    /// Executes a transaction in the target.
     async fn txn(&self, request: TxnRequest) -> Result<TxnResponse, Fault>;
     /// Creates a lease in the target, or renews it if it exists. Returns its time to live.
     async fn grant(&self, id: i64, ttl: Duration) -> Result<Duration, Fault>;
@@ -67,7 +68,7 @@ pub(super) trait Sides {
 }
 
 impl Fault {
-    /// Returns whether the call may succeed later.
+    /// Returns whether a cluster is unavailable, so that a retry of the call may succeed.
     pub(super) fn is_outage(&self) -> bool {
         matches!(self, Fault::Source(error) | Fault::Target(error) if Exit::from(error) == Exit::Unavailable)
     }
@@ -78,7 +79,7 @@ impl From<Fault> for CliError {
         match fault {
             Fault::Lost | Fault::NoHistory => failed!("the history of the source cannot be read"),
             Fault::Source(error) => {
-                // The usual advice names the flags of the target.
+                // Replace the usual advice, which would name the flags for the target instead of the `--from` flags.
                 let exit = Exit::from(&error);
                 let advice = match exit {
                     Exit::Unauthenticated => "; give a valid --from-user and its password",

@@ -1,7 +1,6 @@
-//! Compares the keys that the target already has with the source, before the first write.
+//! Compares the keys that the target already has with the source, before `mokv mirror` makes its first write.
 //!
-//! A mirror keeps no state, so after a restart it cannot tell its own outdated keys from the writes of a program
-//! that has moved. It takes equal keys for its own, and lets the operator decide about the others.
+//! The mirror keeps no state on disk. After a restart, it therefore cannot distinguish its own outdated copies from the writes of a program that has already moved to the target. It adopts the keys that equal the source as its own, and requires the operator to decide about extra and differing keys.
 
 use bytes::Bytes;
 use futures_util::StreamExt;
@@ -12,10 +11,10 @@ use super::writer::Writer;
 use crate::cli::exit::{failed, note};
 use crate::cli::quoting::quote;
 
-/// The most keys of each kind that are named.
+/// The maximum number of extra keys, and of differing keys, that are printed.
 const MAX_NAMED_KEYS: usize = 20;
 
-// The operator's decisions about the keys that the target has at the start.
+// The operator's decisions about the keys that already exist in the target when the mirror starts.
 #[derive(Clone, Copy, Debug, Default, clap::Args)]
 pub(super) struct Choices {
     /// What to do with keys that only the target has at the start
@@ -40,14 +39,18 @@ pub(super) enum Differing {
 
 #[derive(Default)]
 struct Findings {
+    /// The keys that exist only in the target.
     further: Vec<Bytes>,
+    /// The keys that have another value or lease in the target than in the source.
     differing: Vec<Bytes>,
     is_source_empty: bool,
+    /// The revision at which the source was listed, or 0 if the target is empty.
     revision: u64,
 }
 
-/// Fills the ledger with the keys of the target. Fails if one needs a choice that the operator has not made.
-/// Returns the source's revision of which the equal keys are a copy, or 0 if the target is empty.
+/// Fills the ledger with the keys that the target already has. Fails if there are extra or differing keys, and the operator has not said what to do with them.
+///
+/// Returns the revision of the source with which the target was compared, or 0 if the target is empty.
 pub(super) async fn survey(
     writer: &Writer<'_, impl Sides>,
     choices: Choices,
@@ -78,6 +81,7 @@ pub(super) async fn survey(
         )));
     }
 
+    // Extra keys that stay in the ledger are deleted by the first listing of the source.
     match choices.further {
         Some(Further::Delete) if is_source_empty => Err(Fault::Other(failed!(
             "the source has no key with this prefix, so --further delete would empty the target; nothing was \
@@ -91,6 +95,7 @@ pub(super) async fn survey(
     }
 }
 
+/// Adopts all keys of the target into the ledger, and compares them with a listing of the source.
 async fn compare(writer: &Writer<'_, impl Sides>, choices: Choices) -> Result<Findings, Fault> {
     let Writer { sides, ledger, .. } = writer;
     let mut findings = Findings::default();
@@ -109,7 +114,8 @@ async fn compare(writer: &Writer<'_, impl Sides>, choices: Choices) -> Result<Fi
     while let Some(page) = writer.patiently(async || pages.next().await.transpose()).await? {
         let mut ledger = ledger.borrow_mut();
         for put in &page {
-            if ledger.has(&put.key) && ledger.list(put) {
+            ledger.mark_listed(&put.key);
+            if ledger.has(&put.key) && ledger.needs_write(put) {
                 findings.differing.push(Bytes::copy_from_slice(&put.key));
                 if choices.differing != Some(Differing::Overwrite) {
                     ledger.cede(put);

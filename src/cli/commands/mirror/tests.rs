@@ -1,4 +1,4 @@
-//! Runs the mirror on a model, under random writes, leases, compactions and faults.
+//! Runs the mirror against a model of two clusters, under random writes, leases, compactions and faults.
 
 mod model;
 
@@ -18,18 +18,18 @@ use model::{Model, Source, TTL_MS, Target, World};
 
 const SEEDS: u64 = 60;
 const STEP_MS: u64 = 10;
-/// The time of the writes and the faults.
+/// How long a run generates writes and faults.
 const BUSY_MS: u64 = 15_000;
-/// The keys that the source puts with and without leases, and deletes.
+/// The number of keys that the source puts, with and without leases, and deletes.
 const SERVICES: u64 = 200;
-/// The keys that the source only overwrites. Other clients may delete them in the target.
+/// The number of keys that the source only overwrites. Other clients may delete them in the target.
 const SETTINGS: u64 = 10;
 /// Two keys that the source always writes together.
 const PAIR: [&str; 2] = ["a-pair", "z-pair"];
 
-/// The programs that use both stores, and the faults.
+/// Generates the writes of the programs that use the two clusters, and injects the faults.
 struct Load {
-    /// The target may be down for longer than a lease lasts.
+    /// True if the target may be down for longer than a lease's time to live.
     has_long_outages: bool,
     writes: u64,
     leases: i64,
@@ -105,7 +105,7 @@ impl Load {
     }
 }
 
-/// Returns a source with keys, and a target with some of them, as an earlier mirror has left it.
+/// Returns a source with keys, and a target that has some of them, as if an earlier mirror had copied them.
 fn world(seed: u64, load: &mut Load) -> World {
     let source = Source::default();
     let target = Target::default();

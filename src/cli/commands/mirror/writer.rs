@@ -1,4 +1,4 @@
-//! Applies changes to the target as the ledger allows, and keeps their leases alive.
+//! Writes the changes of `mokv mirror` to the target, and keeps their leases alive there. Each write is guarded by a compare from the ledger, so that it never overwrites a key that another client has changed.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -15,26 +15,26 @@ use crate::cli::commands::flight::{Calls, Failure};
 use crate::cli::exit::{CliError, failed};
 use crate::cli::quoting::quote;
 
-/// The pause before a call is repeated after an outage.
+/// The delay before a call is retried during an outage.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// The least time between two warnings of outages.
+/// The minimum time between two warnings about outages.
 const WARNING_INTERVAL_MS: u64 = 10_000;
-/// The failures of one call that a stopping mirror outlasts. An election causes one.
+/// How often a call is still retried once the mirror is stopping. A leader election causes one failure, which should not fail the mirror.
 const FAILURES_WHILE_STOPPING: u32 = 2;
-/// The pause between two searches for due renewals.
+/// The delay before the schedule is checked again, if no renewal was due.
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(50);
-/// The most renewals between two such searches, so that an urgent one waits for few others.
+/// The maximum number of leases that are renewed before the schedule is checked again. It bounds how long an urgent renewal waits behind others.
 const MAX_RENEWALS: usize = 2048;
-/// The time to live of a lease that has already ended in the source. The deletes of its keys are on their way.
+/// The time to live in the target for a lease that has already ended in the source. It can be short, because the deletes of its keys will arrive soon.
 const ENDED_TTL: Duration = Duration::from_secs(2);
 
 pub(super) struct Writer<'a, S> {
     pub(super) sides: &'a S,
     pub(super) ledger: RefCell<Ledger>,
-    /// The operator has asked the mirror to finish.
+    /// True once the operator has asked the mirror to stop.
     pub(super) is_stopping: Cell<bool>,
     calls: Calls,
-    /// Renewals have a limit of their own, so that they do not wait for calls to a source that is down.
+    /// A separate limiter for renewals, so that they do not queue behind calls that are waiting for an unavailable source.
     renewals: Calls,
     warned_ms: Cell<Option<u64>>,
 }
@@ -51,7 +51,7 @@ impl<'a, S: Sides> Writer<'a, S> {
         Writer { sides, ledger, is_stopping, calls, renewals, warned_ms }
     }
 
-    /// Repeats a call until no outage prevents it. A mirror that is stopping gives up soon.
+    /// Retries `call` for as long as it fails with an outage. Once the mirror is stopping, it retries only [`FAILURES_WHILE_STOPPING`] more times.
     pub(super) async fn patiently<T>(
         &self,
         mut call: impl AsyncFnMut() -> Result<T, Fault>,
@@ -62,7 +62,9 @@ impl<'a, S: Sides> Writer<'a, S> {
                 Err(fault) if fault.is_outage() && failures < FAILURES_WHILE_STOPPING => fault,
                 result => return result,
             };
-            failures += u32::from(self.is_stopping.get());
+            if self.is_stopping.get() {
+                failures += 1;
+            }
 
             let now_ms = self.sides.now_ms();
             if self.warned_ms.get().is_none_or(|ms| now_ms >= ms + WARNING_INTERVAL_MS) {
@@ -81,7 +83,7 @@ impl<'a, S: Sides> Writer<'a, S> {
         }
     }
 
-    /// Applies changes of different keys in one transaction, apart from those that meet a key of another client.
+    /// Applies `changes`, which must have distinct keys, in one transaction. Skips the keys that another client has changed in the target.
     pub(super) async fn write(&self, changes: &[Change]) -> Result<(), Failure> {
         let mut left = Vec::from_iter(changes);
         loop {
@@ -90,11 +92,12 @@ impl<'a, S: Sides> Writer<'a, S> {
             if writes.is_empty() {
                 return Ok(());
             }
+
             let leases =
                 BTreeSet::from_iter(writes.iter().map(|it| it.change.lease).filter(|id| *id != 0));
             self.grant(&leases).await?;
 
-            // The compares let at most one try pass, so an unknown outcome does not prevent another.
+            // The compares let at most one attempt succeed, so it is safe to retry after an unknown outcome.
             let guards = Vec::from_iter(writes.iter().map(guard));
             let request = chained(&guards, &Vec::from_iter(writes.iter().map(operation)));
             left = match self.patiently(async || self.sides.txn(request.clone()).await).await {
@@ -104,6 +107,7 @@ impl<'a, S: Sides> Writer<'a, S> {
                     return Ok(());
                 }
                 Ok(_) => self.examine(&writes).await?,
+                // A lease has expired in the target. The renewals find out which, and the next iteration grants it again.
                 Err(Fault::Target(error)) if error.is_not_found() => {
                     self.renew(leases).await?;
                     writes.iter().map(|write| write.change).collect()
@@ -116,14 +120,14 @@ impl<'a, S: Sides> Writer<'a, S> {
         }
     }
 
-    /// Finds out which compares have failed, and why. Returns the changes that are not done.
+    /// Reads the keys of a transaction whose compares failed, and updates the ledger with what the target has. Returns the changes that must be planned again.
     async fn examine<'c>(&self, writes: &[Write<'c>]) -> Result<Vec<&'c Change>, Fault> {
         let read = async |at: usize| self.read_if_changed(&writes[at]).await.map(|it| (at, it));
         let mut read = self.calls.each(0..writes.len(), read).await?;
         read.sort_by_key(|(at, _)| *at);
         let states = Vec::from_iter(writes.iter().zip(read.into_iter().map(|(_, state)| state)));
 
-        // A key is missing because of another client only if its lease still exists.
+        // A key may be missing because its lease expired, or because another client deleted it. Renew the leases of missing keys first, so that the ledger has recorded any expiry before it decides.
         let mut leases = BTreeSet::new();
         for (write, _) in states.iter().filter(|(_, state)| matches!(state, State::Changed(None))) {
             leases.extend(self.ledger.borrow().leases_of(&write.change.key));
@@ -131,14 +135,17 @@ impl<'a, S: Sides> Writer<'a, S> {
         self.renew(leases).await?;
 
         let mut ledger = self.ledger.borrow_mut();
-        let left = states.into_iter().filter(|(write, state)| match state {
-            State::Changed(found) => !ledger.observe(write, *found),
-            State::Expected => true,
-        });
-        Ok(left.map(|(write, _)| write.change).collect())
+        let mut remaining = Vec::new();
+        for (write, state) in states {
+            match state {
+                State::Changed(found) => remaining.extend(ledger.observe(write, found)),
+                State::Expected => remaining.push(write.change),
+            }
+        }
+        Ok(remaining)
     }
 
-    /// Reads the revision of a key, and only then its value, which may be large.
+    /// Checks whether the key of `write` still has the expected revision in the target. Reads the key without its value first, and fetches the value, which may be large, only if the revision differs.
     async fn read_if_changed(&self, write: &Write<'_>) -> Result<State, Fault> {
         let request = RangeRequest::new(&write.change.key);
         let mut found = None;
@@ -151,7 +158,7 @@ impl<'a, S: Sides> Writer<'a, S> {
         Ok(State::Changed(found.as_ref().map(Found::of)))
     }
 
-    /// Gives the target those of the leases that it may lack, with the same ids and times to live.
+    /// Grants those of the leases `ids` that the target is not known to have, with the same ids and times to live as in the source.
     async fn grant(&self, ids: &BTreeSet<i64>) -> Result<(), Fault> {
         let new = Vec::from_iter(
             ids.iter().copied().filter(|id| !self.ledger.borrow().leases.is_held(*id)),
@@ -168,7 +175,7 @@ impl<'a, S: Sides> Writer<'a, S> {
         self.calls.each(new, grant).await.map(drop)
     }
 
-    /// Renews leases, and notes those that have expired.
+    /// Renews the leases `ids` in the target, and records in the ledger those that have already expired.
     pub(super) async fn renew(&self, ids: impl IntoIterator<Item = i64>) -> Result<(), Fault> {
         let renew = async |id| {
             let asked = self.ledger.borrow().leases.ask(id, self.sides.now_ms());
@@ -199,9 +206,11 @@ impl<'a, S: Sides> Writer<'a, S> {
     }
 }
 
-/// The state of a key after a failed transaction.
+/// The state of a key in the target, as read after a failed transaction.
 enum State {
+    /// The key has the revision that the write expected, so another key's compare failed.
     Expected,
+    /// The key has another version, or is missing.
     Changed(Option<Found>),
 }
 

@@ -1,11 +1,8 @@
 //! Removes the oldest backups of a series: `mokv snapshot save --keep`.
 //!
-//! A series is the backups of one cluster in one directory whose names differ only in their runs of digits. Long
-//! runs are dates, so they must be equally long: `202701` and `2027010913` come from different schedules. A
-//! cluster that has come back empty has a new id, so its schedule removes no backup of the earlier one.
+//! A series consists of the backups of one cluster in one directory whose names differ only in their runs of digits. A long run is taken as a date, and must have the same length in all names: `202701` and `2027010913` come from different schedules. A cluster that has lost its data gets a new id, so its saves never remove the backups of its predecessor.
 //!
-//! Several hosts may save into one directory at once, and they share no lock. All rank the backups in the same
-//! order, and each removes a backup only if it sees enough of a higher rank. So none removes one of the highest.
+//! Several hosts may save into one directory at the same time, without a shared lock. They all rank the backups in the same order, and each removes a backup only if it sees at least `--keep` backups of a higher rank. So no host ever removes one of the highest-ranked backups.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, DirEntry, File};
@@ -18,10 +15,10 @@ use crate::cli::exit::{CliError, note, warning};
 use crate::cli::file::{self, about, directory_of};
 use crate::cli::quoting::shown;
 
-/// The least length at which a run of digits counts as a date. A shorter one may be a counter that gains a digit.
+/// A run of at least this many digits counts as a date, whose length must match. A shorter run may be a counter, which can gain a digit.
 const MIN_DATE_DIGITS: usize = 6;
 
-/// A backup in the directory. The order of the fields gives its rank, in which a wrong clock decides little.
+/// A backup file in the directory. The derived order ranks backups by revision first, so a wrong clock can affect only the order of backups with the same revision.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Saved {
     revision: u64,
@@ -33,15 +30,15 @@ struct Saved {
 #[derive(Default)]
 struct Plan<'a> {
     removed: Vec<&'a Saved>,
-    /// The backups that the user may expect to be counted, each with the reason why it is not.
+    /// The backups that resemble the series but do not count towards `--keep`, each with the reason for the warning.
     uncounted: Vec<(&'a Saved, &'static str)>,
 }
 
-/// Removes the backups beyond `keep` in the series of the new one at `path`, and prints their names.
+/// Removes all but the newest `keep` backups in the series of the new backup at `path`, and prints their names.
 pub(super) fn remove_older(path: &Path, keep: usize) -> Result<(), CliError> {
     let dir = directory_of(path);
     let backups = list(dir).map_err(|error| about(dir, error))?;
-    // A later save may have removed the new backup, and has then removed the older ones too.
+    // If the new backup is gone, a concurrent later save has removed it, and the older ones with it.
     let Some(new) = backups.iter().find(|backup| Some(&*backup.name) == path.file_name()) else {
         return Ok(());
     };
@@ -60,7 +57,7 @@ pub(super) fn remove_older(path: &Path, keep: usize) -> Result<(), CliError> {
         let path = path.with_file_name(&backup.name);
         match fs::remove_file(&path) {
             Ok(()) => note!("removed {}", shown(&path)),
-            // Another save has removed it.
+            // A concurrent save has already removed the file.
             Err(_) if !path.exists() => {}
             Err(error) => return Err(about(&path, format!("--keep cannot remove it: {error}"))),
         }
@@ -79,7 +76,7 @@ fn plan<'a>(backups: &'a [Saved], new: &Saved, keep: usize) -> Plan<'a> {
             (true, false) => {
                 "whose name differs in more than its digits, or has a date of another length"
             }
-            // The store has gone back. If these counted, they would leave no room for its new backups.
+            // An older file with a higher revision means that the store was rolled back. If such backups counted, they would outrank the new ones, and take all the slots of `--keep`.
             (true, true) if backup.revision > new.revision && backup.modified < new.modified => {
                 "which has a higher revision"
             }
@@ -91,13 +88,14 @@ fn plan<'a>(backups: &'a [Saved], new: &Saved, keep: usize) -> Plan<'a> {
         plan.uncounted.push((backup, reason));
     }
 
+    // Keep the highest ranks. Also keep anything that ranks above the new backup or was written after it.
     series.sort_unstable();
     series.truncate(series.len().saturating_sub(keep));
     series.retain(|backup| *backup < new && backup.modified <= new.modified);
     Plan { removed: series, ..plan }
 }
 
-/// Returns a name with one `0` in place of each counter, and a `0` in place of each digit of a date.
+/// Returns the pattern that all names of a series share: each counter is replaced by a single `0`, and each digit of a date by a `0`.
 fn pattern(name: &OsStr) -> Vec<u8> {
     let runs = name.as_encoded_bytes().chunk_by(|a, b| a.is_ascii_digit() && b.is_ascii_digit());
     let pattern_of = |run: &[u8]| {
@@ -116,7 +114,7 @@ fn list(dir: &Path) -> io::Result<Vec<Saved>> {
     Ok(backups)
 }
 
-/// Returns `None` for all but a backup that a save has named, and for a file that has just been removed.
+/// Reads the label of a backup file. Returns `None` for any other entry, for a file that a save is still writing or has set aside, and for a file that was just removed.
 fn read(entry: &DirEntry) -> Option<Saved> {
     let name = entry.file_name();
     let metadata = entry.metadata().ok()?;
@@ -140,7 +138,7 @@ mod tests {
         Saved { revision, modified, name: name.into(), cluster: "a".to_owned() }
     }
 
-    /// Returns the removed and the uncounted names, after the save of the last backup.
+    /// Plans the rotation after the last of `backups` was saved. Returns the removed names and the uncounted names.
     fn outcome(backups: &[Saved], keep: usize) -> [Vec<&str>; 2] {
         let Plan { removed, uncounted } = plan(backups, backups.last().unwrap(), keep);
         let uncounted = uncounted.into_iter().map(|(backup, _)| backup).collect();

@@ -21,7 +21,7 @@ If FILE is a backup of another cluster, or has a higher revision, the command fi
 It becomes FILE.kept-N if the new backup has under half as many keys without a lease, and otherwise replaces \
 FILE.previous. --keep never removes such a file, and prints the names of those that it removes.";
 
-// The origin of a backup, if it is not a member that reaches a quorum.
+// The flags that select another source for a backup than the default, a running member with a quorum.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Source {
     /// Save the member's own data, which may lack acknowledged writes; needs no quorum
@@ -43,12 +43,12 @@ enum Extent {
     All,
 }
 
-/// The reason why another member may have later writes than a backup.
+/// The reason why a backup may lack writes that other members have.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Caveat {
-    /// It is from a running member that need not have a quorum.
+    /// The backup is from a running member that may not have a quorum.
     Stale,
-    /// It is from a stopped member, whose log ends with this entry.
+    /// The backup is from the data directory of a stopped member, whose log ends with this entry.
     Stopped { term: u64, index: u64 },
 }
 
@@ -64,7 +64,7 @@ pub(super) fn save(
     }
     check_target(file)?;
 
-    // Only a member with a quorum is sure to have all that was saved before this command began.
+    // Detect a concurrent save that replaces the file meanwhile. That excuses a higher revision in the old file only if this backup is from a member with a quorum, which is sure to have everything from before this command began.
     let before = version_of(file);
     let is_current = !source.stale && source.data_dir.is_none();
     let (caveat, summary) = file::replace_or_keep(
@@ -101,7 +101,7 @@ fn judge(old: &Path, new: &Path, is_overtaken: bool) -> Verdict {
         Err(error) if error.is_damage() => {
             packing::reason_to_keep(old).map_or(Verdict::Overwrite, Verdict::Keep)
         }
-        // Another save has just renamed it, and may write a new one at once.
+        // A concurrent save has just renamed the old file, so there is nothing to keep. That save may write a new file at any time, which must not be renamed by mistake.
         Err(backup::Error::Io(error)) if error.kind() == io::ErrorKind::NotFound => {
             Verdict::Overwrite
         }
@@ -109,10 +109,9 @@ fn judge(old: &Path, new: &Path, is_overtaken: bool) -> Verdict {
     }
 }
 
-/// Returns the reason why the backup in `new` does not continue that in `old`, if there is one.
+/// Returns a warning if the backup in `new` does not continue the history of the backup in `old`.
 ///
-/// With `is_overtaken`, another save has written `old` during this one. Its revision may then be higher although
-/// nothing was lost, and hosts with the same schedule would rename each other's files.
+/// `is_overtaken` means that another save wrote `old` while this one ran. `old` may then have the higher revision although nothing was lost, so it is also accepted if it continues `new`. Otherwise hosts with the same schedule would keep renaming each other's files.
 fn discontinuity(
     old: &Path,
     new: &Path,
@@ -135,7 +134,7 @@ fn discontinuity(
     }))
 }
 
-/// Describes the loss if `new` has under half as many keys as `old`, or if that cannot be ruled out.
+/// Returns a description of the data loss if `new` has fewer than half as many keys without a lease as `old`, or if the keys cannot be counted.
 fn proof_of_loss(old: &Path, new: &Path) -> Option<String> {
     let count = |path: &Path| {
         backup::count_unleased_keys(File::open(path)?, memory_limit_bytes(0), &progress())
@@ -164,7 +163,7 @@ pub(super) fn save_to_stdout(source: &Source, client: &ClientArgs) -> Result<(),
     print(Printer::new(io::stderr()), &summary, client.output)
 }
 
-/// Does what [`copy`] does, and also returns the contents.
+/// Writes a backup to `out` like [`copy`], and verifies it. Also returns its summary.
 fn copy_verified(
     source: &Source,
     client: &ClientArgs,
@@ -177,7 +176,7 @@ fn copy_verified(
     Ok((caveat, summary))
 }
 
-/// Writes a backup to `out`, which errors call `name`.
+/// Writes a backup to `out`, from a running member or from a data directory. Errors refer to `out` as `name`.
 fn copy(
     source: &Source,
     client: &ClientArgs,
@@ -191,7 +190,7 @@ fn copy(
     let copied = match source.salvage {
         None => files::copy_stopped(dir, out),
         Some(extent) => files::salvage(dir, extent == Extent::All, out, |finding| {
-            // A closed stderr must not end the salvage.
+            // Ignore write errors, so that a closed stderr does not abort the salvage.
             let _ = writeln!(io::stderr(), "{finding}");
         })
         .map(|()| None),
@@ -207,7 +206,7 @@ fn download(
     out: &mut impl Write,
     name: &Path,
 ) -> Result<(), CliError> {
-    // Under another name, the old data replaces no better backup.
+    // The advice uses another file name, so that a stale backup does not replace a more recent one.
     let advice = client.advice("snapshot save").operand("stale.mokv").flag("stale");
     client.run(async |client| {
         let mut backup = if is_stale {

@@ -1,4 +1,4 @@
-//! The options of `mokv undo`, and the mistake that they name.
+//! Defines the options of `mokv undo`, and derives from them the range of revisions to undo.
 
 use clap::ArgGroup;
 
@@ -70,7 +70,7 @@ pub(crate) struct UndoArgs {
     pub(super) client: ClientArgs,
 }
 
-// The exceptions that the user allows.
+// The flags that make an undo also revert the keys that it would skip by default.
 #[derive(Debug, clap::Args)]
 struct Exceptions {
     /// Also put back the keys that were written after the mistake
@@ -82,7 +82,7 @@ struct Exceptions {
 }
 
 impl UndoArgs {
-    /// Refuses the prefix that an unset variable leaves. The undo would revert the keys of all programs.
+    /// Rejects an empty `--prefix`. It usually comes from an unset shell variable, and the undo would revert the keys of all programs.
     pub(super) fn check_prefix(&self) -> Result<(), CliError> {
         if self.list || self.prefix.as_deref() != Some("") {
             return Ok(());
@@ -99,13 +99,13 @@ impl UndoArgs {
         let all =
             self.with_flags(all.number_if("timeline", self.state.source.timeline), self.policy());
 
-        // A URL is not yet checked here, and may have a password.
+        // Do not repeat the value of `--from`: it has not been validated yet, and a URL may contain a password.
         let source = if self.state.source.from.is_some() { " with the same --from" } else { "" };
         let error = usage!("the prefix is empty; nothing was written");
         Err(error.advising(format!("for all keys, run `{all}`{source}")))
     }
 
-    /// Returns this undo as a command that names the mistake by its revisions. It asks before it writes.
+    /// Returns a command line that repeats this undo with `policy`, for a message. It names the range by revisions, and omits `--yes`, so it asks before it writes.
     pub(super) fn command(&self, mistake: Mistake, policy: Policy) -> Advice {
         let mut undo = naming(self.client.advice("undo"), mistake);
         undo = match &self.prefix {
@@ -136,7 +136,7 @@ impl UndoArgs {
         self.prefix.as_deref().unwrap_or_default().as_bytes()
     }
 
-    /// Returns the revisions of the mistake. `resolve` gets the base first.
+    /// Returns the range of revisions to undo. `resolve` converts a time or a revision into a revision; it is called for the start of the range first, and then for its end, if there is one.
     pub(super) fn mistake(
         &self,
         default_base: Option<u64>,
@@ -160,7 +160,7 @@ impl UndoArgs {
     }
 }
 
-/// Adds the flags that name a mistake by its revisions. A time such as `20m ago` moves.
+/// Adds the flags that name `mistake` by its revisions. A relative time such as `20m ago` would mean another range when the command is run later.
 pub(in crate::cli::commands) fn naming(undo: Advice, mistake: Mistake) -> Advice {
     let undo = match mistake.until {
         Some(until) if until == mistake.base + 1 => undo.number("revision", until),

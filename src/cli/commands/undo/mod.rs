@@ -1,10 +1,10 @@
-//! Puts keys back to what they were before a mistake, in a running cluster: `mokv undo`.
+//! Reverts keys to their state before a range of revisions, in a running cluster: `mokv undo`.
 //!
 //! ```text
 //!   history, backup or archive ──┐
-//!                                ├─► survey ─► plan ─► print, ask ─► writes that compare
-//!   present keys and leases ─────┘
-//!          sources.rs                  backup/undo.rs   this file         writes.rs
+//!                                ├─► scan ──► plan ──────────► print, confirm ──► guarded writes
+//!   current keys and leases ─────┘
+//!          sources.rs                         backup/undo.rs   this file          writes.rs
 //! ```
 
 mod args;
@@ -29,9 +29,9 @@ pub(crate) use args::UndoArgs;
 pub(super) use args::naming;
 use writes::Done;
 
-/// The most keys with one action that a terminal shows before the question.
+/// On a terminal, at most this many keys are listed for each action before the confirmation prompt.
 const MAX_SHOWN_KEYS: usize = 20;
-/// The part of a value that a line shows.
+/// A printed value is truncated to this many bytes.
 const MAX_SHOWN_BYTES: usize = 60;
 
 pub(crate) fn run(args: &UndoArgs) -> Result<(), CliError> {
@@ -52,7 +52,7 @@ async fn undo(client: &Client, args: &UndoArgs) -> Result<(), CliError> {
     let ended = writes::ended(client, &Calls::default(), survey.leases()).await?;
     let mut steps = survey.plan(&ended, args.policy());
 
-    // Without an end of the mistake, the job is to bring back old keys. A newer key is no obstacle to that.
+    // Without `--until`, the undo only restores old keys. A key that was created later does not prevent that, so it is left out of the plan and not counted as skipped.
     let is_newer = |step: &mut Step| {
         mistake.until.is_none() && step.before.is_none() && !step.action.is_write()
     };
@@ -60,7 +60,7 @@ async fn undo(client: &Client, args: &UndoArgs) -> Result<(), CliError> {
 
     let is_cut = !args.dry_run && args.format() != Format::Json && io::stdout().is_terminal();
     match print(&steps, args.format(), if is_cut { MAX_SHOWN_KEYS } else { usize::MAX }) {
-        // A closed pipe would count as success.
+        // A closed pipe normally counts as success. Here it must be a failure, because the undo stops before its writes.
         Err(error) if !args.dry_run => {
             return Err(failed!("{error}; nothing was written"));
         }
@@ -85,7 +85,7 @@ async fn undo(client: &Client, args: &UndoArgs) -> Result<(), CliError> {
     let done = Done::default();
     let result = writes::write(client, &mut steps, &done, args.policy(), args.client.timeout).await;
 
-    // Any step that is no write now has changed since the plan.
+    // These steps were all writes. Any that is now a skip had its key or its lease changed after the plan was made.
     steps.retain(|step| !step.action.is_write());
     let printed = if steps.is_empty() { Ok(()) } else { print(&steps, args.format(), usize::MAX) };
     let revisions =
@@ -106,7 +106,7 @@ async fn undo(client: &Client, args: &UndoArgs) -> Result<(), CliError> {
 fn no_change_in(revision: u64, args: &UndoArgs) -> CliError {
     let list = args.client.advice("undo").flag("list");
     match args.prefix() {
-        // Each revision changes a key, so the source lacks its events.
+        // Every revision changes at least one key. Without a prefix, finding none means that the source lacks the events of this revision.
         [] => failed!(
             "found no change in revision {revision}, so nothing was written; check it with `{list}`, or \
              give an archive or a backup that has it in --from"
@@ -120,8 +120,7 @@ fn no_change_in(revision: u64, args: &UndoArgs) -> CliError {
     }
 }
 
-/// Fails if keys were skipped: they are not as they were before the mistake. `newer` counts the keys that were created
-/// after a mistake without an end.
+/// Fails if any key was skipped, because the undo is then incomplete. The error suggests a command that includes those keys. `newer` counts the keys that were created later and were left out of the plan; that command would delete them.
 fn check_skips<'a>(
     skipped: impl Iterator<Item = &'a Step>,
     newer: usize,
@@ -150,6 +149,7 @@ fn check_skips<'a>(
     Err(failed!("{count} keys were skipped").advising(advice))
 }
 
+/// Prints the number of keys for each action to stderr, and the flags that would include the skipped ones.
 fn summarize(steps: &[Step], newer: usize, mistake: Mistake) {
     let [create, update, delete, written, ended] =
         [Action::Create, Action::Update, Action::Delete, Action::SkipWritten, Action::SkipEnded]
@@ -174,18 +174,22 @@ fn summarize(steps: &[Step], newer: usize, mistake: Mistake) {
     }
 }
 
-/// Prints up to `limit` steps of each action.
+/// Prints the steps, but at most `limit` of each action.
 fn print(steps: &[Step], format: Format, limit: usize) -> Result<(), CliError> {
     let mut printer = Printer::stdout();
     let mut counts = BTreeMap::<_, usize>::new();
     let mut shown = steps.iter().filter(|step| {
-        *counts.entry(step.action).and_modify(|count| *count += 1).or_insert(1) <= limit
+        let count = counts.entry(step.action).or_default();
+        *count += 1;
+        *count <= limit
     });
+
     match format {
         Format::Json => shown.try_for_each(|step| printer.json(&json_step(step)))?,
         _ => printer.rows(format, &["ACTION", "KEY", "DETAIL"], shown.map(row), &())?,
     }
     printer.finish()?;
+
     let hidden: usize = counts.values().map(|count| count.saturating_sub(limit)).sum();
     if hidden > 0 {
         note!("and {hidden} more keys; --dry-run prints all");
@@ -193,7 +197,7 @@ fn print(steps: &[Step], format: Format, limit: usize) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Returns the name of an action, and the reason for a skip.
+/// Returns the printed name of an action, and for a skip also its reason.
 fn words(action: Action) -> (&'static str, Option<&'static str>) {
     match action {
         Action::Create => ("create", None),
@@ -232,7 +236,7 @@ fn json_step(step: &Step) -> serde_json::Value {
     line
 }
 
-/// Prints a line for each revision in the history that changed the keys.
+/// Implements `--list`: prints one line for each revision in the cluster's history that changed a key with the prefix.
 async fn list(client: &Client, args: &UndoArgs) -> Result<(), CliError> {
     let is_json = args.client.streams_json()?;
     let mut printer = Printer::stdout();
@@ -250,10 +254,11 @@ async fn list(client: &Client, args: &UndoArgs) -> Result<(), CliError> {
 
     let request = WatchCreateRequest::new(Keys::prefix(args.prefix())).start_revision(1);
     let mut history = client.history(request).await?;
+    // The first event, the puts and the deletes of the revision that is being counted. Its events may arrive in several responses.
     let mut open: Option<(Event, u64, u64)> = None;
     while let Some(past) = history.next_kept().await? {
         let Past::Events(events) = past else {
-            // The compaction may have cut the open revision short.
+            // A compaction may have removed the remaining events of the pending revision, so drop its incomplete counts.
             open = None;
             continue;
         };
@@ -263,7 +268,11 @@ async fn list(client: &Client, args: &UndoArgs) -> Result<(), CliError> {
 
             let is_delete = event.is_delete();
             let (_, puts, deletes) = open.get_or_insert((event, 0, 0));
-            *(if is_delete { deletes } else { puts }) += 1;
+            if is_delete {
+                *deletes += 1;
+            } else {
+                *puts += 1;
+            }
         }
     }
     open.map(print).transpose()?;

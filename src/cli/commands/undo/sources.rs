@@ -1,7 +1,6 @@
-//! Reads what the keys were before a mistake: from the cluster's history, a backup or an archive.
+//! Reads the data from which `mokv undo` plans its writes: the old versions of the keys, from the cluster's history, a backup or an archive, and their current versions.
 //!
-//! etcd sends each revision as one message, which needs memory beside the old values: about 70 MB
-//! for a delete of 600,000 small keys.
+//! etcd sends each revision as one message, which needs memory in addition to the old values: about 70 MB for a delete of 600,000 small keys.
 
 use std::collections::BTreeSet;
 
@@ -23,19 +22,21 @@ impl From<TooLarge> for CliError {
     }
 }
 
-/// Returns the survey of all keys with the prefix.
+/// Scans the old and the current versions of all keys with the prefix.
 pub(super) async fn survey(client: &Client, args: &UndoArgs) -> Result<Survey, CliError> {
     let prefix = args.prefix();
-    // A wrong endpoint or user shows before a large file is read.
+    // Call the cluster first, so that a wrong endpoint or user fails before a large file is read.
     let present = client.range(RangeRequest::new(Keys::prefix(prefix)).count_only()).await?;
     let now = present.revision();
     let cluster = present.header.unwrap_or_default().cluster_id;
+
     let (mut survey, known) = match args.state.source.open()? {
         Source::Cluster => return of_history(client, args, now).await,
         Source::Backup(mut saved) => of_backup(&mut saved, args, now)?,
         Source::Archive(archive) => of_archive(&archive, args, cluster)?,
     };
 
+    // Read the current versions. If the source shows which keys changed, their range is enough.
     let keys = match survey.bounds() {
         Some((first, last)) => Keys::between(first, [&last[..], &[0]].concat()),
         None if survey.is_empty() => return Ok(survey),
@@ -51,7 +52,7 @@ pub(super) async fn survey(client: &Client, args: &UndoArgs) -> Result<Survey, C
     bar.finish_and_clear();
 
     if let Some(until) = survey.mistake.until {
-        // A key without a value may have been deleted again, on purpose.
+        // A key that is missing now may have been deleted again after the undo range, on purpose. Read the later deletes from the cluster's history, so that such a key is not restored.
         let request = WatchCreateRequest::new(keys).deletes_only();
         let mut history = client.history(request.start_revision(known.max(until) + 1)).await?;
         while let Some(past) = history.next_kept().await? {
@@ -64,6 +65,7 @@ pub(super) async fn survey(client: &Client, args: &UndoArgs) -> Result<Survey, C
     Ok(survey)
 }
 
+/// Scans the cluster's history from the start of the undo range. Each event carries the previous version of its key, so one watch yields both the old and the current versions.
 async fn of_history(client: &Client, args: &UndoArgs, now: u64) -> Result<Survey, CliError> {
     let mistake = args.mistake(None, revision_of)?;
     check_past(mistake.until.unwrap_or(mistake.base), now)?;
@@ -76,12 +78,13 @@ async fn of_history(client: &Client, args: &UndoArgs, now: u64) -> Result<Survey
             mistake.base
         )
     };
-    // The keys that the present revision has created. It may also delete them, and that event replaces nothing.
+    // `created` has the keys that the current revision has created. If the same revision deletes one again, that event has no previous version. For any other key, a missing previous version means that it was compacted.
     let mut revision = 0;
     let mut created = BTreeSet::new();
     let mut add = |Event { kv, prev_kv, .. }| {
         let change = kv.unwrap_or_default();
-        if std::mem::replace(&mut revision, change.revision()) != revision {
+        if revision != change.revision() {
+            revision = change.revision();
             created.clear();
         }
 
@@ -109,14 +112,14 @@ async fn of_history(client: &Client, args: &UndoArgs, now: u64) -> Result<Survey
     }
     bar.finish_and_clear();
 
-    // A watch may start at the compacted revision, and silently lack its deletes.
+    // Check that the base revision still exists. A watch that starts exactly at the compacted revision succeeds, but silently misses the deletes of that revision.
     match client.range(RangeRequest::new(keys).at_revision(mistake.base).count_only()).await {
         Err(error) if error.is_compacted() => Err(gone(None)),
         checked => Ok(checked.map(|_| survey)?),
     }
 }
 
-/// Returns the survey without the present keys, and the last revision whose changes it has.
+/// Scans a backup. Returns the scan, which still lacks the current versions, and the last revision whose changes it includes, or 0 if it includes none.
 fn of_backup(saved: &mut Saved, args: &UndoArgs, now: u64) -> Result<(Survey, u64), CliError> {
     let last = saved.revision();
     let mistake = args.mistake(Some(last), revision_of)?;
@@ -134,24 +137,27 @@ fn of_backup(saved: &mut Saved, args: &UndoArgs, now: u64) -> Result<(Survey, u6
     Ok((survey, if has_changes { last } else { 0 }))
 }
 
-/// Does the same for an archive.
+/// Scans an archive. Returns the scan, which still lacks the current versions, and the last revision whose changes it includes, or 0 if it includes none.
 fn of_archive(archive: &Archive, args: &UndoArgs, cluster: u64) -> Result<(Survey, u64), CliError> {
+    // The closure runs first for the start of the range, which selects the timeline, and then for its end.
     let mut found = None::<(Listing<'_>, Point)>;
     let mistake = args.mistake(None, |moment| {
         if let Some((listing, base)) = &found {
             let until = listing.locate(Some(moment))?;
-            // The changes of the mistake must belong to the history of the old values.
+            // The end lies behind a reconnect point of the archiver. Assemble its state, which fails unless its changes continue the same history as the old values.
             if until.crossing.is_some() && until.crossing != base.crossing {
                 Saved::at(listing, &until)?;
             }
             return Ok(until.revision);
         }
+
         let StateArgs { source, cross_seams } = &args.state;
         let mut listing = archive.list_for_state(source.timeline, Some(moment), *cross_seams)?;
         let base = listing.locate(Some(moment))?;
         listing.reader.catalogs.retain(|it| it.timeline.number == base.timeline);
         Ok(found.insert((listing, base)).1.revision)
     })?;
+
     let (listing, base) = found.expect("a mistake has a base");
     let mistake = Mistake { timeline: Some(base.timeline), ..mistake };
     let catalog = listing.catalog(&base);
@@ -183,7 +189,7 @@ fn of_archive(archive: &Archive, args: &UndoArgs, cluster: u64) -> Result<(Surve
         };
         read(base.revision + 1, until)?;
 
-        // The comparison with the present keys still protects every later value.
+        // Changes after the range only reveal keys that were deleted again. If they cannot be read, continue: the comparison with the current versions still protects every later value.
         if let Err(error) = read(until + 1, catalog.revisions().1) {
             warning!("keys that were deleted again later may return: {error}");
         }
@@ -192,7 +198,7 @@ fn of_archive(archive: &Archive, args: &UndoArgs, cluster: u64) -> Result<(Surve
     Ok((survey, known))
 }
 
-/// Adds a change after the base, if its key has the prefix.
+/// Adds a change after the base revision to the scan, if its key has the prefix.
 fn add_change(survey: &mut Survey, change: &KeyValue, args: &UndoArgs) -> Result<(), CliError> {
     if change.key.starts_with(args.prefix()) {
         survey.add_change(change_of(change))?;
@@ -200,6 +206,7 @@ fn add_change(survey: &mut Survey, change: &KeyValue, args: &UndoArgs) -> Result
     Ok(())
 }
 
+/// Adds the versions up to the base revision to the scan, for the keys with the prefix.
 fn add_old_versions(
     survey: &mut Survey,
     saved: &mut Saved,

@@ -1,9 +1,8 @@
-//! Makes the writes of an undo: at one revision if they fit into a transaction, and else in batches.
+//! Makes the writes of `mokv undo`: at one revision if they fit into a transaction, and otherwise in batches.
 //!
-//! A push is one revision, so that no program gets half of its settings. Its undo must be one too. A transaction
-//! of that size has no room for a compare of each key, so one compare of their range guards them all.
+//! `mokv push` writes at one revision, so that no program sees half of its settings, and the undo of a push must do the same. A transaction of that size cannot hold a compare for each key, so a single compare of their whole range guards them all.
 //!
-//! After a quota has refused a write, the steps that make room go first. The undo then reaches any state that fits.
+//! If a quota rejects a write, the steps that use no extra space are written first. The undo thus succeeds whenever its final state fits into the quota.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,10 +23,10 @@ use crate::cli::commands::flight::{Calls, Failure, Write, write_all};
 use crate::cli::exit::{CliError, failed};
 use crate::server::MAX_TXN_BYTES;
 
-/// The most attempts at one transaction while other clients write to its range.
+/// The maximum number of attempts at a single transaction. An attempt fails if another client writes to the guarded range meanwhile.
 const MAX_ATTEMPTS: usize = 5;
 
-/// The progress of the writes.
+/// The writes that the undo has made so far. It is also reported after a failure.
 #[derive(Default)]
 pub(super) struct Done {
     pub(super) written: Cell<usize>,
@@ -45,7 +44,7 @@ impl Done {
     }
 }
 
-/// A step, and whether a batch has written or skipped it.
+/// A step of the plan, and whether a batch has already written or skipped it. A second pass after a quota error leaves out the finished steps.
 struct Pending<'a> {
     step: &'a mut Step,
     is_done: bool,
@@ -61,8 +60,7 @@ impl Write for &mut Pending<'_> {
     }
 }
 
-/// Makes the writes of a plan, which is in the order of its keys. A step whose key or lease has changed
-/// becomes a skip.
+/// Makes the writes of `steps`, which must be sorted by key. If a step's key has changed or its lease has ended since the plan, its action is changed to a skip.
 pub(super) async fn write(
     client: &Client,
     steps: &mut [Step],
@@ -100,28 +98,32 @@ pub(super) async fn write(
             written => return written,
         }
     }
+
+    // A quota is full, so write the steps that use no extra space before those that do.
     write_those(|step| !step.grows).await?;
     write_those(|step| step.grows).await
 }
 
-/// Makes all writes in one transaction, and returns its revision. Returns `None` if nothing was written,
-/// because they are too large for that, or their range is too large or too busy, or a lease has ended.
+/// Tries to make all writes in one transaction, and returns its revision. Returns `None` if nothing was written and the caller should use batches: the writes are too large, their range is too large or changes too often, or a lease has ended.
 async fn write_at_once(client: &Client, steps: &mut [Step]) -> Result<Option<u64>, Error> {
     if steps.len() > MAX_GUARDED_KEYS
         || steps.iter().map(Step::bytes).sum::<usize>() > MAX_TXN_BYTES
     {
         return Ok(None);
     }
+
+    // First try a flat transaction with a compare for each key.
     let (guards, writes) = parts(steps);
     if let Some(response) = send(client, flat(&guards, &writes)).await?.filter(|it| it.succeeded) {
         return Ok(Some(response.revision()));
     }
 
+    // Otherwise guard the whole range with one compare, which leaves space for more writes.
     let first = &steps[0].key;
     let last = &steps[steps.len() - 1].key;
     let range = Keys::between(first, [&last[..], &[0]].concat());
     for _ in 0..MAX_ATTEMPTS {
-        // The survey is as old as the question to the user.
+        // The scan may be old, because the confirmation prompt came after it. Read the keys again, to get a recent revision for the range compare.
         let Some(revision) = skip_changed(client, range.clone(), steps).await? else { break };
 
         let (mut guards, writes) = parts(steps);
@@ -135,8 +137,7 @@ async fn write_at_once(client: &Client, steps: &mut [Step]) -> Result<Option<u64
     Ok(None)
 }
 
-/// Returns the guards and the writes of the steps. The guards of existing keys come first, since the compare
-/// of a range does not see their deletes.
+/// Returns the compares and the operations of the steps that write. The compares of existing keys come first: a large transaction keeps only the first compares, and the range compare cannot detect that such a key was deleted.
 fn parts(steps: &[Step]) -> (Vec<Compare>, Vec<RequestOp>) {
     let mut steps = Vec::from_iter(steps.iter().filter(|step| step.action.is_write()));
     let writes = steps.iter().copied().map(operation).collect();
@@ -144,7 +145,7 @@ fn parts(steps: &[Step]) -> (Vec<Compare>, Vec<RequestOp>) {
     (steps.into_iter().map(guard).collect(), writes)
 }
 
-/// Sends a transaction. Returns `None` for a refusal that batches can avoid.
+/// Sends a transaction. Returns `None` if it was rejected for exceeding a limit or for a missing lease, both of which batches can handle.
 async fn send(client: &Client, request: TxnRequest) -> Result<Option<TxnResponse>, Error> {
     match send_whole(client, request).await {
         Err(error) if exceeds_limits(&error) || error.is_not_found() => Ok(None),
@@ -152,8 +153,7 @@ async fn send(client: &Client, request: TxnRequest) -> Result<Option<TxnResponse
     }
 }
 
-/// Skips the steps whose keys have changed. Returns the revision at which the others were as expected, or
-/// `None` if the range is too large to compare or was compacted during the read.
+/// Reads the current revisions of the keys in `range`, and turns each step whose key has changed into a skip. Returns the revision of that read, or `None` if the range is too large to compare or was compacted during the read.
 async fn skip_changed(
     client: &Client,
     range: Keys,
@@ -181,7 +181,7 @@ async fn skip_changed(
     Ok(Some(pages.revision()))
 }
 
-/// Writes some steps in one transaction. A step whose key or lease has changed becomes a skip.
+/// Writes a batch in one transaction, in which each step has its own compare. A step whose key has changed or whose lease has ended becomes a skip.
 async fn write_batch(
     client: &Client,
     calls: &Calls,
@@ -199,6 +199,7 @@ async fn write_batch(
             response => break response?,
         }
 
+        // A missing lease fails the whole transaction. Find the ended leases, update their steps, and retry.
         let ended =
             ended(client, calls, steps.iter().filter_map(|it| it.lease()).collect()).await?;
         if ended.is_empty() {
@@ -217,7 +218,7 @@ async fn write_batch(
     Ok(())
 }
 
-/// Returns a comparison that is true if the key is still as the survey found it.
+/// Returns a compare that holds if the key still has the revision that the scan saw.
 fn guard(step: &Step) -> Compare {
     Compare::revision(&step.key).equals(step.expected)
 }
@@ -229,7 +230,7 @@ fn operation(step: &Step) -> RequestOp {
     }
 }
 
-/// Returns those of the leases that have ended.
+/// Returns those of `leases` that have expired or were revoked.
 pub(super) async fn ended(
     client: &Client,
     calls: &Calls,

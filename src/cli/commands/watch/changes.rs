@@ -1,9 +1,8 @@
-//! Yields what `mokv watch` reports: the events of a watch, and with `--initial` the updates of a [`Mirror`].
+//! Produces the events that `mokv watch` reports, one at a time: those of a plain watch or, with `--initial`, the updates of a [`Mirror`].
 //!
-//! A list is complete in memory before its first value is reported. So a slow command neither holds
-//! a revision that a compaction could take, nor sees the values of two revisions in one list.
+//! A list of the current values is read completely into memory before its first value is reported. So a slow command cannot cause the list's revision to be compacted halfway, and never sees values of two revisions in one list.
 //!
-//! A watch acts on single keys. So if the cluster has come back empty, it holds back only the deletes.
+//! The user's command acts on single keys. So if the cluster has lost its data, only the deletes of the lost keys are held back, and all other changes are still reported.
 
 use mokv_client::mvccpb::event::EventType;
 use mokv_client::{Error, Event, KeyValue, Mirror, Watch, WatchError};
@@ -13,15 +12,15 @@ use crate::cli::exit::{CliError, Exit, note, warning};
 /// An event to report.
 pub(super) struct Change {
     pub(super) event: Event,
-    /// The number of present values that are left to report, with this one; 0 for a later change.
+    /// For an event from the initial list, the number of its values that are left to report, including this one. 0 for any later change.
     pub(super) initial: usize,
 }
 
-/// The changes of some keys, one by one.
+/// Yields the changes of the watched keys one at a time.
 pub(super) struct Changes {
     source: Source,
     queue: std::vec::IntoIter<Event>,
-    /// The queue has the present values.
+    /// True while the queue holds the initial list of current values.
     is_initial: bool,
 }
 
@@ -31,8 +30,7 @@ enum Source {
 }
 
 impl Changes {
-    /// Begins at the revision of the watch. Unless it reads `in_parts`, it holds each revision in memory. A slow
-    /// reader needs that, or a compaction could take the rest of a large revision.
+    /// Yields the events of `watch`. With `in_parts`, a large revision is read in chunks, which saves memory. A slow consumer must pass false, so that each revision is read whole: otherwise a compaction could remove the rest of a revision that was already reported in part.
     pub(super) fn of_watch(watch: Watch, in_parts: bool) -> Changes {
         Changes {
             source: Source::Watch { watch, in_parts },
@@ -41,8 +39,7 @@ impl Changes {
         }
     }
 
-    /// Begins with a put for each present value. Without any, it begins with a delete of `key`, because
-    /// the last value may have been deleted since an earlier watch.
+    /// Yields a put for each current value, and then the changes. If there is no value, it starts with a delete of `key`, because the last value may have been deleted since an earlier run of the watch.
     pub(super) async fn of_mirror(mut mirror: Mirror, key: &str) -> Result<Changes, Error> {
         let mut first = loop {
             match mirror.next().await {
@@ -96,7 +93,7 @@ async fn next_of_watch(watch: &mut Watch, in_parts: bool) -> Result<Vec<Event>, 
     }
 }
 
-/// Waits for further events, in the order of their revisions. There may be none.
+/// Waits for the mirror's next update, and returns its events in revision order. The result may be empty.
 async fn next_of_mirror(mirror: &mut Mirror) -> Result<Vec<Event>, Error> {
     let mut update = loop {
         match mirror.next().await {

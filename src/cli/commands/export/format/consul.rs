@@ -1,14 +1,12 @@
-//! Reads the entries of the array that `consul kv import` takes.
+//! Parses the entries of a JSON array in the format of `consul kv export`, for `mokv import`.
 //!
-//! Consul matches the names of fields in any case, ignores unknown ones, and always decodes base64. So it also
-//! takes the response of its API. But other programs write such arrays with values as text, and a word such as
-//! `true` is valid base64. An entry is therefore read only if its form shows the encoding:
+//! Consul's own import matches field names in any case, ignores unknown fields, and always decodes base64, so it also accepts the response of Consul's HTTP API. But other programs write similar arrays with plain text values, and a word such as `true` is valid base64. To avoid decoding text by accident, an entry is accepted only if its fields show the encoding:
 //!
-//! | entry | value |
+//! | entry | accepted value |
 //! |---|---|
 //! | only the fields of `consul kv export` | any base64 |
-//! | other names or further fields, as from the API | base64 of a text |
-//! | without `flags` | refused |
+//! | other spellings or extra fields, as from the HTTP API | base64 that decodes to text |
+//! | without `flags` | none: the entry is rejected |
 
 use bytes::Bytes;
 use serde::Deserialize;
@@ -20,7 +18,7 @@ use crate::cli::quoting::{quote, shown};
 const EXPORTED_FIELDS: [&str; 5] = ["key", "flags", "value", "namespace", "partition"];
 /// The fields that only the lines of `mokv export` have.
 const OWN_FIELDS: [&str; 3] = ["encoding", "key_encoding", "ttl"];
-/// Both filters give the form of `consul kv export`, without the keys that a session holds.
+/// The `jq` filters that error messages recommend, for base64 values and for text values. Both produce the format of `consul kv export`, and leave out the keys that a session has locked.
 const FROM_BASE64: &str = "\
 map(with_entries(.key |= ascii_downcase) | select((.session // \"\") == \"\") | \
 {key, flags: (.flags // 0), value, namespace, partition})";
@@ -35,22 +33,23 @@ struct Fields {
     value: Option<String>,
     namespace: Option<String>,
     partition: Option<String>,
-    /// The holder of a lock. Only the API states it.
+    /// The session that holds a lock on the key. Only Consul's HTTP API reports it.
     session: Option<String>,
 }
 
-/// The state of the entries so far, of all arrays.
+/// Parses Consul's entries, and tracks the data that was dropped from them, across all arrays of the input.
 #[derive(Default)]
 pub(super) struct Consul {
+    /// Counts the keys with non-zero flags, which an import cannot store.
     flagged: Tally,
-    /// The keys that were skipped for their session.
+    /// Counts the keys that were skipped because a session has locked them.
     held: Tally,
-    /// The namespace and the partition.
+    /// The namespace and the partition of the first entry. All other entries must have the same ones.
     scope: Option<[String; 2]>,
 }
 
 impl Consul {
-    /// Returns `None` for a key that a session holds. Without that session, the lock would never end.
+    /// Parses one entry of the array. Returns `None` for a key that a session has locked: the session is not imported, so the lock would never be released.
     pub(super) fn read(&mut self, object: Map<String, Value>) -> Result<Option<Entry>, String> {
         let is_exported = object.keys().all(|name| EXPORTED_FIELDS.contains(&name.as_str()));
         let object = in_lower_case(object)?;
@@ -62,12 +61,12 @@ impl Consul {
             return Err("these are lines of an export; take them out with `jq -c '.[]'`".to_owned());
         }
 
-        // With other fields, a missing value may stand under another name.
+        // A missing value means an empty one only in the format of `consul kv export`. If the entry has other fields, one of them might hold the value.
         if !has("key") || !has("value") && !is_exported {
             return Err("an entry needs the fields key and value".to_owned());
         }
         if !has("flags") {
-            // Later entries may be lines of an export, which must keep their encodings and leases.
+            // Later entries may be lines of `mokv export`, so if possible advise only unwrapping the array. The text filter would drop their encodings and leases.
             let advice = either_encoding(if is_exported { ".[]" } else { FROM_TEXT });
             return Err(format!("without Consul's field flags, the encoding is unknown; {advice}"));
         }
@@ -102,7 +101,7 @@ impl Consul {
         Ok(Some(entry))
     }
 
-    /// Describes what the entries had beside their keys and values.
+    /// Returns a message for each kind of data that was dropped so far: flags, locked keys, the namespace and the partition.
     pub(super) fn dropped(&self) -> impl Iterator<Item = String> {
         let flags = self.flagged.describe().map(|keys| format!("Consul's flags of {keys}"));
         let names = self.scope.iter().flatten().zip(["namespace", "partition"]);

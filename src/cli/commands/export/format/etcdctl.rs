@@ -1,11 +1,10 @@
-//! Reads the output of `etcdctl get -w json`. The gateway's `/v3/kv/range` has the same fields.
+//! Parses the output of `etcdctl get -w json`, for `mokv import`. The JSON gateway's `/v3/kv/range` returns the same fields.
 //!
 //! ```text
 //!   {"header":{...},"kvs":[{"key":BASE64,"mod_revision":2,"value":BASE64,"lease":7},...],"more":true,"count":9}
 //! ```
 //!
-//! etcdctl omits an empty value, and with `--keys-only` every value. An import of that output would empty all
-//! keys, so keys without a value wait until one has shown that the response has values.
+//! etcdctl omits an empty value, and with `--keys-only` it omits every value. Importing `--keys-only` output would overwrite all keys with empty values. So the parser buffers keys without a value until it sees a key that has one, and fails if it never does.
 
 use std::collections::VecDeque;
 
@@ -18,9 +17,9 @@ use super::{Encoding, Entry, MAX_LINE_BYTES, Tally, checked, decode};
 use crate::cli::commands::flight::Write;
 use crate::cli::quoting::quote;
 
-/// The fields of a response, with their quotes. A tool may have sorted them, or left some out.
+/// The field names of a range response, including their quotes. Any of them may come first, because a tool may have sorted the fields or left some out.
 pub(super) const FIRST_FIELDS: [&str; 4] = [r#""header""#, r#""kvs""#, r#""count""#, r#""more""#];
-/// The fields by which a key of etcd shows outside of its response.
+/// The fields that identify an object as an etcd key-value pair when it appears outside of a range response.
 pub(super) const OWN_FIELDS: [&str; 2] = ["create_revision", "mod_revision"];
 pub(super) const WITHOUT_RESPONSE: &str = "\
 these are keys of etcd, in base64; import the whole output of etcdctl, or convert the file with \
@@ -37,7 +36,7 @@ with `jq 'del(.more)'`";
 struct Pair {
     key: String,
     value: Option<String>,
-    /// The gateway writes numbers as strings.
+    /// The lease id. etcdctl writes it as a number, and the JSON gateway as a string.
     lease: Option<Value>,
     #[serde(rename = "create_revision")]
     _create_revision: Option<IgnoredAny>,
@@ -47,12 +46,14 @@ struct Pair {
     _version: Option<IgnoredAny>,
 }
 
-/// A response that is being read.
+/// The state of parsing one range response.
 pub(super) struct Response {
     position: Position,
-    /// The keys that were read and not yet returned, and the memory of all that have waited.
+    /// The entries that were parsed but not yet returned.
     waiting: VecDeque<Entry>,
+    /// The memory of the entries that were buffered before the first value appeared.
     waited_bytes: usize,
+    /// True once any key had a value, which rules out `--keys-only`.
     has_values: bool,
     has_kvs: bool,
     has_count: bool,
@@ -71,7 +72,7 @@ enum Position {
 }
 
 impl Response {
-    /// Begins after the name of the first field.
+    /// Creates a parser for a response whose first field `name` the caller has already consumed.
     pub(super) fn new(name: &str) -> Response {
         Response {
             position: Position::Name(name.to_owned()),
@@ -83,8 +84,9 @@ impl Response {
         }
     }
 
-    /// Returns the next key without a lease. The others go to `leased`: the response lacks the time that their
-    /// leases had left, and without it a lock would be held for ever.
+    /// Returns the next key without a lease, or `None` at the end of the response.
+    ///
+    /// Keys with a lease are skipped and counted in `leased`. The response does not say how long their leases had left, and a lock that was imported without a lease would be held forever.
     pub(super) fn next(
         &mut self,
         input: &mut Scanner<'_>,

@@ -1,4 +1,4 @@
-//! Reads the keys of an export. It skips the values, because each export reads the whole file that it replaces.
+//! Reads only the keys from an existing export file. Each export compares its keys with those of the whole file that it replaces, so this reader skips the values to stay fast.
 
 use std::io::{self, BufRead, BufReader, Read};
 
@@ -12,12 +12,12 @@ const BUFFER_BYTES: usize = 256 << 10;
 /// A line of an export, without its value.
 pub(in crate::cli::commands) struct ExportedKey {
     pub(in crate::cli::commands) key: Bytes,
-    /// The revision of its last write, or 0 if the line has none.
+    /// The key's `mod_revision`, or 0 if the line has none.
     pub(in crate::cli::commands) revision: u64,
     pub(in crate::cli::commands) is_leased: bool,
 }
 
-/// Passes on each key of `input`. Returns the number of lines that are neither those of an export nor comments.
+/// Calls `each` for every key in `input`. Returns the number of lines that are neither export lines, comments nor empty.
 pub(in crate::cli::commands) fn each_key(
     input: impl Read,
     mut each: impl FnMut(ExportedKey),

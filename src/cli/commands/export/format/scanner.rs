@@ -1,7 +1,6 @@
-//! Reads the input of an import piece by piece, and counts its lines.
+//! Reads the input of `mokv import` incrementally, and counts its lines for error messages.
 //!
-//! etcdctl prints a whole store on one line. So the scanner finds the members of the outer arrays and objects
-//! itself, and passes only one member at a time to the JSON parser.
+//! etcdctl prints a whole store on one line, which may not fit into memory. So the scanner walks through the outer arrays and objects itself, and passes only one element at a time to the JSON parser.
 
 use std::io::{self, BufRead, BufReader, Read};
 
@@ -11,12 +10,12 @@ use serde_json::Value;
 use super::{MAX_LINE_BYTES, too_long};
 use crate::cli::quoting::shown;
 
-/// More than the digits of any number that a program prints.
+/// The maximum length of an unquoted JSON value. No program prints a number with more digits.
 const MAX_SCALAR_BYTES: usize = 64;
 
 pub(super) struct Scanner<'a> {
     text: BufReader<Box<dyn Read + 'a>>,
-    /// The number of the line with the next byte.
+    /// The number of the line that contains the next byte, counted from 1.
     pub(super) line: u64,
 }
 
@@ -25,16 +24,17 @@ impl<'a> Scanner<'a> {
         Scanner { text: BufReader::new(Box::new(crate::text::decoded(input))), line: 1 }
     }
 
-    /// Returns the next byte, without taking it.
+    /// Returns the next byte without consuming it.
     pub(super) fn peek(&mut self) -> Result<Option<u8>, String> {
         Ok(self.text.fill_buf().map_err(|error| error.to_string())?.first().copied())
     }
 
-    /// Returns the next byte that is no white space, without taking it.
+    /// Skips white space, and returns the next byte without consuming it.
     pub(super) fn skip_space(&mut self) -> Result<Option<u8>, String> {
         for _ in 0..MAX_LINE_BYTES {
             match self.peek()? {
-                Some(byte) if byte.is_ascii_whitespace() => self.line += u64::from(byte == b'\n'),
+                Some(b'\n') => self.line += 1,
+                Some(byte) if byte.is_ascii_whitespace() => {}
                 next => return Ok(next),
             }
             self.text.consume(1);
@@ -42,14 +42,16 @@ impl<'a> Scanner<'a> {
         Err(too_long())
     }
 
-    /// Takes a mark of JSON, if it is the next byte apart from white space.
+    /// Skips white space, and consumes the next byte if it equals `mark`. Returns whether it did.
     pub(super) fn take_mark(&mut self, mark: u8) -> Result<bool, String> {
         let is_next = self.skip_space()? == Some(mark);
-        self.text.consume(usize::from(is_next));
+        if is_next {
+            self.text.consume(1);
+        }
         Ok(is_next)
     }
 
-    /// Takes the next bytes for as long as they spell one of `words`, and returns them.
+    /// Consumes bytes for as long as they match the beginning of one of `words`, and returns them.
     pub(super) fn take_start_of(&mut self, words: &[&str]) -> Result<String, String> {
         let mut taken = String::new();
         while let Some(byte) = self.peek()? {
@@ -63,7 +65,7 @@ impl<'a> Scanner<'a> {
         Ok(taken)
     }
 
-    /// Appends the rest of the line to `line`. The line's end stays, so that an error still has its number.
+    /// Appends the rest of the current line to `line`. The newline is not consumed, so that a parse error is still reported with this line's number.
     pub(super) fn read_line(&mut self, line: &mut Vec<u8>) -> Result<(), String> {
         while line.len() < MAX_LINE_BYTES {
             let buffered = self.text.fill_buf().map_err(|error| error.to_string())?;
@@ -77,7 +79,7 @@ impl<'a> Scanner<'a> {
         Err(too_long())
     }
 
-    /// Returns whether an array has a further object, and moves to it. Otherwise takes the `]`.
+    /// Advances to the next object in an array, and returns true. At the end of the array, consumes the `]` and returns false.
     pub(super) fn has_element(&mut self, is_first: bool) -> Result<bool, String> {
         let is_separated = is_first || self.take_mark(b',')?;
         match self.skip_space()? {
@@ -89,7 +91,7 @@ impl<'a> Scanner<'a> {
         }
     }
 
-    /// Reads an object or a string. The parser takes no byte after the end of these.
+    /// Parses an object or a string. Other JSON values are not safe to read this way, because the parser may consume a byte beyond their end.
     pub(super) fn read_json<T: DeserializeOwned>(&mut self) -> Result<T, String> {
         let mut text = self.by_ref().take(MAX_LINE_BYTES as u64);
         let value = T::deserialize(&mut serde_json::Deserializer::from_reader(&mut text));

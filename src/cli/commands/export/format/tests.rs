@@ -1,4 +1,4 @@
-//! Tests the formats of an import.
+//! Tests the parsing of the formats that `mokv import` reads.
 
 use std::io;
 
@@ -34,7 +34,7 @@ fn only_the_line_of_a_leased_key_has_its_expiry() {
         assert_eq!(read(text.as_bytes()), Ok(vec![Entry { expiry, ..permanent("k", "v") }]));
     }
 
-    // A stale read knows no time, and its line must not give a permanent key.
+    // A stale read does not return the remaining time of a lease. Its line has a lease but no ttl, and must not be imported as a key that never expires.
     let text = serde_json::to_string(&Line::new(&KeyValue { lease: 2, ..pair }, None)).unwrap();
     assert!(read(text.as_bytes()).is_err(), "{text}");
 }

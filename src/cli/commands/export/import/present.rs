@@ -1,7 +1,6 @@
-//! Finds out which keys of an import exist, and which of those have their value already.
+//! Finds out which keys of an import batch already exist, and which of those already have the imported value.
 //!
-//! The old values are never read, because they may be thousands of times larger than the new ones. The servers compare
-//! them instead. The memory and the traffic of an import thus depend only on its own values.
+//! The old values are never downloaded, because they may be thousands of times larger than the new ones. The import sends the new values in compares instead. Its memory and traffic therefore depend only on the size of its own input.
 
 use std::cell::Cell;
 
@@ -11,20 +10,20 @@ use mokv_client::{Client, Compare, Error, RangeRequest, TxnRequest, prefix_end};
 
 use super::Batch;
 
-/// The size from which the start of a value is compared first. If that differs, the value is sent only in its put.
+/// For a value of at least this size, a short prefix is compared first. If the prefix differs, the full value is uploaded only once, in its put.
 const LARGE_VALUE_BYTES: usize = 1 << 10;
 const START_BYTES: usize = 64;
-/// The most inner transactions with two compares. etcd allows 128 for their number and the compares of one together.
+/// The maximum number of prefix checks in one transaction. Each is an inner transaction with two compares, and etcd limits the number of inner transactions plus the compares of one of them to 128.
 const MAX_STARTS: usize = 126;
 
-/// A key of a batch that has a value. [`Comparer::compare`] sets its flags.
+/// A key of an import batch that already exists in the cluster. Both flags are false until [`Comparer::compare`] sets them.
 pub(super) struct Present {
     pub(super) key: Bytes,
     pub(super) has_lease: bool,
     pub(super) is_equal: bool,
 }
 
-/// Returns the keys of a batch that have a value, or `None` if the user may not read them all.
+/// Returns the keys of `batch` that exist in the cluster, or `None` if the user may not read all of them.
 pub(super) async fn find(
     client: &Client,
     batch: &Batch<'_>,
@@ -43,17 +42,17 @@ pub(super) async fn find(
     Ok(Some(present.collect()))
 }
 
-/// Compares the present keys of one batch after another.
+/// Has the servers compare existing keys with their imported values, one batch at a time.
 ///
-/// Only inner transactions give a result for each key, but etcd writes those to its log. So the usual case, in which
-/// all compares hold, is tried first in a flat transaction.
+/// A separate result for each key requires inner transactions, but etcd writes those to its Raft log even if they only read. So a flat transaction first tests the usual case, in which all compares hold.
 #[derive(Default)]
 pub(super) struct Comparer {
-    /// The last batch had a changed value, so a flat transaction would probably send the values in vain.
+    /// True if the last batch had a changed value. The flat transaction is then skipped, because it would probably fail and upload the values for nothing.
     expects_changes: Cell<bool>,
 }
 
 impl Comparer {
+    /// Sets `is_equal` and `has_lease` for each key in `present`.
     pub(super) async fn compare(
         &self,
         client: &Client,
@@ -77,6 +76,7 @@ impl Comparer {
         Ok(())
     }
 
+    /// Returns, for each of `pairs`, whether the key already has that value.
     async fn find_equal(&self, client: &Client, pairs: &[Pair<'_>]) -> Result<Vec<bool>, Error> {
         let equals = |(key, value): Pair<'_>| Compare::value(key).equals(value.clone());
         if !self.expects_changes.get()
@@ -85,7 +85,7 @@ impl Comparer {
             return Ok(vec![true; pairs.len()]);
         }
 
-        // A start of only 0xff has no end.
+        // Rule out large values by their prefix first. A prefix of only 0xff bytes has no upper bound to compare with, so values that begin with 0xff are left to the full compare.
         let is_large = |value: &Bytes| value.len() >= LARGE_VALUE_BYTES && value[0] < 0xff;
         let large = (0..pairs.len()).filter(|&index| is_large(pairs[index].1)).take(MAX_STARTS);
         let mut is_equal = vec![true; pairs.len()];
@@ -98,16 +98,16 @@ impl Comparer {
     }
 }
 
-/// A present key, and its new value.
+/// An existing key, and the value that the import has for it.
 type Pair<'a> = (&'a Bytes, &'a Bytes);
 
-/// Returns compares that hold if the old value begins like the new one, and goes on.
+/// Returns compares that hold if the stored value starts with the same [`START_BYTES`] bytes as the new value, and is longer than that prefix.
 fn has_start((key, value): Pair<'_>) -> Vec<Compare> {
     let start = value.slice(..START_BYTES);
     vec![Compare::value(key).less_than(prefix_end(&start)), Compare::value(key).greater_than(start)]
 }
 
-/// Uses compares, because etcd 3.7 omits the lease of a key that is read without its value.
+/// Returns, for each of `pairs`, whether the key has no lease. This uses compares, because etcd 3.7 omits the lease from the response to a `keys_only` read.
 async fn find_unleased(client: &Client, pairs: &[Pair<'_>]) -> Result<Vec<bool>, Error> {
     let lacks_lease = |index: usize| Compare::lease(pairs[index].0).equals(0);
     let mut results = vec![true; pairs.len()];
@@ -126,7 +126,7 @@ async fn all_hold(
     Ok(read(client, request).await?.succeeded)
 }
 
-/// Sets the result at each of `indexes` to whether its compares hold.
+/// Evaluates `compares(index)` for each of `indexes` in one request, and stores whether they hold in `results[index]`.
 async fn test_each(
     client: &Client,
     indexes: Vec<usize>,
@@ -135,7 +135,7 @@ async fn test_each(
 ) -> Result<(), Error> {
     match indexes[..] {
         [] => {}
-        // A value that just fits into its put would not fit into an inner transaction.
+        // Send a single compare without an inner transaction. Its value may only just fit into a request, and the nesting would add bytes.
         [index] => results[index] = all_hold(client, compares(index)).await?,
         _ => {
             let inner = indexes
@@ -150,7 +150,7 @@ async fn test_each(
     Ok(())
 }
 
-/// Executes a transaction that writes nothing. The client cannot know that, so it does not repeat it after a failover.
+/// Executes a transaction that writes nothing, and retries once if the outcome is unknown. The client library cannot see that the transaction is read-only, so it does not retry it after a failover.
 async fn read(client: &Client, request: TxnRequest) -> Result<TxnResponse, Error> {
     match client.txn(request.clone()).await {
         Err(Error::OutcomeUnknown { .. }) => client.txn(request).await,

@@ -1,4 +1,4 @@
-//! Two stores in memory, behind a network that delays calls and loses their answers.
+//! Models the source and the target of a mirror as two in-memory stores, behind a network that delays calls and loses responses.
 
 use std::cell::{RefCell, RefMut};
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,7 +36,7 @@ pub(super) struct Source {
     pub(super) keys: BTreeMap<Bytes, (u64, Change)>,
     pub(super) leases: BTreeSet<i64>,
     pub(super) down_until_ms: u64,
-    /// It acts as an old etcd does for a user with a prefix.
+    /// True if history requests fail, as they do on an old etcd for a user who may read only a prefix.
     pub(super) has_no_history: bool,
     log: Vec<(u64, Change)>,
 }
@@ -48,9 +48,9 @@ pub(super) struct Target {
     pub(super) leases: BTreeMap<i64, u64>,
     pub(super) down_until_ms: u64,
     pub(super) max_writes: usize,
-    /// The keys that other clients have put or deleted, with the source's revision at that time.
+    /// The keys that other clients have put or deleted in the target, each with the source's revision at that time.
     pub(super) taken: BTreeMap<Bytes, u64>,
-    /// The number of keys that have ended with their lease.
+    /// The number of keys that were deleted because their lease expired.
     pub(super) expired_keys: usize,
     revision: i64,
 }
@@ -174,7 +174,7 @@ impl Model {
         RefMut::map(self.0.borrow_mut(), |world| &mut world.source)
     }
 
-    /// Makes a call to the target. Its answer takes time too.
+    /// Runs a call on the target, with a delay before the request arrives and another before the response does.
     async fn call<T>(&self, call: impl FnOnce(&mut World) -> Result<T, Error>) -> Result<T, Fault> {
         self.delay().await;
         let is_down = self.now_ms() < self.0.borrow().target.down_until_ms;
