@@ -1,7 +1,7 @@
-//! The `mutations` program: checks that the simulator finds mistakes.
+//! The `mutations` program: checks that the simulator detects deliberately injected bugs.
 //!
 //! This is mutation testing (DeMillo, Lipton and Sayward, "Hints on Test Data Selection", 1978).
-//! `sim/mutations.toml` lists small changes to the product, most of them mistakes that other
+//! `sim/mutations.toml` lists small changes to the product, most of them bugs that other
 //! consensus stores have shipped. All of them are compiled into one copy of the workspace:
 //!
 //! ```text
@@ -9,12 +9,9 @@
 //!   values.len() / 2    ──>   (if crate::mutated(1) { NEW } else { values.len() / 2 })
 //! ```
 //!
-//! The environment variable `MOKV_MUTATION` then selects one by its name. The simulator runs with
-//! each, from seed 0 on, until a seed violates the property that the list names as its catcher.
-//! Another violation does not count, as it would hide a check that cannot fail; the seed goes on
-//! after it where it can. Random faults rarely reach some mistakes; for these the list names a
-//! scripted scenario of the simulator, which must fail. Everything also runs without a mutation: a
-//! check that rejects correct code would find every mistake.
+//! The environment variable `MOKV_MUTATION` then activates one mutation by name. For each mutation, the simulator runs seeds from 0 upwards until one violates the property that the list names as the mutation's `catcher`. A violation of another property does not count, because that would hide a check that can never fail; where possible, the run continues after it.
+//!
+//! Random faults rarely trigger some bugs. For these, the list names a scripted scenario, which must fail. Finally, everything also runs without any mutation, as a control: a check that rejects correct code would appear to detect every bug.
 
 #![allow(clippy::print_stdout, reason = "printing is what this program does")]
 
@@ -32,16 +29,17 @@ use std::thread;
 use clap::Parser;
 use serde::Deserialize;
 
-/// The most seeds that run with each mutation. If none of them fails, the mutation is missed.
+/// The maximum number of seeds to run with each mutation. If none of them detects it, the mutation counts as missed.
 const MAX_SEEDS: u64 = 1_000;
-/// A mutation is also missed once this many seeds have violated other properties than its catcher.
+/// A mutation also counts as missed once this many seeds have violated only properties other than the expected one.
 const MAX_OTHER_FAILURES: u64 = 20;
-/// The least number of seeds that run without a mutation.
+/// The minimum number of seeds in the control run, which has no mutation.
 const MIN_CONTROL_SEEDS: u64 = 200;
 /// The length of the fault phase of each seed, in simulated minutes.
 const MINUTES: u64 = 2;
-/// The copy of the workspace, and the files that it consists of.
+/// The directory that holds the mutated copy of the workspace.
 const COPY: &str = "target/mutations/workspace";
+/// The files and directories that are copied there.
 const SOURCES: &[&str] = &[
     "Cargo.toml",
     "Cargo.lock",
@@ -57,7 +55,7 @@ const SOURCES: &[&str] = &[
 const SIMULATOR: &str = "target/mutations/release/sim";
 const SIMULATOR_TARGET: [&str; 2] = ["--package=mokv-sim", "--bin=sim"];
 const TABLE: &str = "target/mutations.md";
-/// The longest text of a failure in the table.
+/// Failure messages in the result table are truncated to this many characters.
 const MAX_DETAIL_CHARS: usize = 120;
 
 /// Check that the simulator finds each mutation of sim/mutations.toml, and write target/mutations.md
@@ -80,28 +78,30 @@ struct List {
 struct Mutation {
     name: String,
     class: String,
-    /// The name of the property that must be violated. A scenario may go without.
+    /// The name of the property that the mutation must violate. Optional if `scenario` is set.
     catcher: Option<String>,
     /// The test in `sim/src/scenarios` that finds the mutation, instead of random seeds.
     scenario: Option<String>,
     change: Vec<Change>,
 }
 
+/// One text replacement of a mutation.
 #[derive(Deserialize)]
 struct Change {
     file: String,
+    /// A longer text that contains `old` and occurs once in the file. Needed if `old` alone is ambiguous.
     within: Option<String>,
     old: String,
     new: String,
 }
 
-/// The result that `sim --first-failure` prints.
+/// The result of searching for a seed that detects one mutation, as printed by `sim --first-failure`.
 #[derive(Deserialize)]
 struct Hunt {
     seeds: u64,
-    /// The details of the violation, if the named check found the mutation.
+    /// The details of the expected violation, or `None` if the mutation was missed.
     detail: Option<String>,
-    /// The other failures until then.
+    /// The violations of other properties that occurred during the search.
     others: Vec<String>,
 }
 
@@ -127,16 +127,20 @@ fn main() -> Result<(), Box<dyn Error>> {
     if let Some(name) = args.names.iter().find(|name| !is_known(name)) {
         return Err(format!("sim/mutations.toml has no mutation {name}").into());
     }
+
     copy_workspace(&mutations)?;
     if args.build {
         return run(cargo("build").args(["--package=mokv", "--bin=mokv"]).args(SIMULATOR_TARGET));
     }
-    // With the tests, dependencies get the features that the scenarios need, and compile once.
+
+    // `--tests` gives the dependencies the features that the scenarios need, so they are compiled only once.
     run(cargo("build").args(SIMULATOR_TARGET).arg("--tests"))?;
+
     if !args.names.is_empty() {
         mutations.retain(|mutation| args.names.contains(&mutation.name));
     }
     let hunts = hunt_all(&mutations);
+
     if args.names.is_empty() {
         let most = hunts.iter().map(|hunt| hunt.seeds).max().unwrap_or(0);
         let control_seeds = most.max(MIN_CONTROL_SEEDS);
@@ -146,6 +150,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         fs::write(TABLE, page(&mutations, &hunts, control_seeds))?;
         println!("written: {TABLE}");
     }
+
     match hunts.iter().filter(|hunt| hunt.detail.is_none()).count() {
         0 => Ok(()),
         missed => Err(format!("{missed} mutations were missed").into()),
@@ -177,7 +182,7 @@ fn copy_workspace(mutations: &[Mutation]) -> Result<(), Box<dyn Error>> {
 /// When a text to replace does not occur exactly once, or overlaps with another one.
 fn mutate(mutations: &[Mutation]) -> io::Result<BTreeMap<&str, String>> {
     let mut files = BTreeMap::new();
-    // Sorted by file and position. Several mutations may replace the same text.
+    // Maps each site (file, position, old text) to its chain of `if` branches. Several mutations may replace the same text.
     let mut sites: BTreeMap<(&str, usize, &str), String> = BTreeMap::new();
     for (number, mutation) in mutations.iter().enumerate() {
         for Change { file, within, old, new } in &mutation.change {
@@ -198,14 +203,14 @@ fn mutate(mutations: &[Mutation]) -> io::Result<BTreeMap<&str, String>> {
     Ok(files)
 }
 
-/// Returns the position of `part` in `text`.
+/// Returns the position of `part` in `text`. Panics unless it occurs exactly once.
 fn place(text: &str, part: &str) -> usize {
     let places: Vec<_> = text.match_indices(part).map(|(at, _)| at).collect();
     assert!(places.len() == 1, "occurs {} times, not once: {part}", places.len());
     places[0]
 }
 
-/// Returns the function that the mutated expressions call.
+/// Returns the source code of `mutated`, the function that the mutated expressions call.
 fn switch(mutations: &[Mutation]) -> String {
     let names: Vec<&str> = mutations.iter().map(|mutation| mutation.name.as_str()).collect();
     format!(
@@ -223,12 +228,12 @@ pub(crate) fn mutated(number: usize) -> bool {{
     )
 }
 
-/// Returns a command of cargo for the copy.
+/// Returns a cargo command that runs in the mutated copy of the workspace.
 fn cargo(command: &str) -> Command {
     let mut cargo = Command::new("cargo");
     cargo.args([command, "--release", "--locked", "--target-dir=.."]).current_dir(COPY);
     cargo.env("CARGO_PROFILE_RELEASE_LTO", "off").env("RUSTFLAGS", "-Awarnings");
-    // The simulator catches a failed assertion, and goes on with the next seed.
+    // The simulator must be able to catch a panic, so that it can continue with the next seed.
     cargo.env("CARGO_PROFILE_RELEASE_PANIC", "unwind");
     cargo
 }
@@ -274,7 +279,7 @@ fn hunt(mutation: &Mutation) -> Hunt {
         .unwrap_or_else(|error| panic!("{}: {error}: {output:?}", mutation.name))
 }
 
-/// Runs the one scenario that must fail.
+/// Runs `scenario` with the mutation active. The mutation is detected if the scenario fails.
 fn play(mutation: &Mutation, scenario: &str) -> Hunt {
     let mut test = scenarios();
     test.args(["--exact", &format!("scenarios::{scenario}")]);
@@ -285,10 +290,12 @@ fn play(mutation: &Mutation, scenario: &str) -> Hunt {
         "{}: there is no scenario {scenario}",
         mutation.name
     );
-    // The line after that of the panic has its message.
+
+    // The panic message is on the line after "panicked at".
     let mut lines = output.lines().skip_while(|line| !line.contains("panicked at"));
     let has_failed = output.contains("test result: FAILED. 0 passed; 1 failed");
     let failure = lines.nth(1).filter(|_| has_failed).map(str::to_owned);
+
     let is_caught = |failure: &String| {
         mutation.catcher.as_ref().is_none_or(|catcher| failure.contains(&format!("{catcher}: ")))
     };
@@ -330,6 +337,7 @@ instead: random faults reach it rarely. Without a mutation, the scenarios and th
 ",
         mutations.len()
     );
+
     for (mutation, hunt) in mutations.iter().zip(hunts) {
         let Mutation { name, class, change, .. } = mutation;
         let module = change[0].file.split('/').nth(1).expect("the file is in src/");
@@ -341,7 +349,7 @@ instead: random faults reach it rarely. Without a mutation, the scenarios and th
     page
 }
 
-/// Returns the start of a detail.
+/// Returns the first line of `detail`, truncated to `MAX_DETAIL_CHARS`.
 fn shortened(detail: &str) -> String {
     let line = detail.lines().next().unwrap_or("");
     let mut text: String = line.chars().take(MAX_DETAIL_CHARS).collect();

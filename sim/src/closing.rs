@@ -1,16 +1,14 @@
-//! The liveness phase at the end of a run: the cluster must recover once faults stop.
+//! The liveness phase at the end of a run: fault injection stops, and the cluster must recover.
 //!
 //! ```text
-//!   faults ... | a core heals, the rest stays broken | all heals  | calm           | last reads
-//!              |   it commits within 10 election     |  all agree |  the leader    | the history
-//!              |   timeouts, and finds the dead      |            |  stays         | is checked
+//!   faults ... | a quorum heals, the rest stays broken | all heal     | single faults | final reads
+//!              |   it commits within 10 election       |  all servers |  the cluster  | the history
+//!              |   timeouts, and detects dead members  |  converge    |  copes        | is checked
 //! ```
 //!
-//! A cluster that does nothing is safe, so liveness is checked as well. First, only a quorum of
-//! servers heals, the core. The others stay down, cut off, or half connected so that they disturb.
-//! The core must soon elect a leader and commit. Then all servers heal, and the cluster must
-//! converge: all voters are up to date, no live member is considered dead, and no learner is left.
-//! Watches get their last events, leases expire, full memory is freed by deletes, and all calls end.
+//! A cluster that does nothing violates no safety property, so liveness is checked as well. First, only a quorum of servers is healed, called the *core* as in TigerBeetle's simulator. The other servers stay down, partitioned, or connected in one direction only, so that they can disrupt the core. The core must soon elect a leader and commit.
+//!
+//! Then all servers are healed, and the cluster must converge: all voters are up to date, no live member is considered dead, and no learner is left. Watches get their last events, leases expire, deletes free a full memory, and all calls end.
 
 mod calm;
 mod core;
@@ -29,18 +27,20 @@ use super::violation::{Property, Violation};
 use super::world::{Phase, World};
 use mokv::types::Revision;
 
-/// The limit for answers to the last reads, in µs.
+/// The timeout for the final reads, in µs.
 const READ_US: u64 = 20_000_000;
-/// The interval between two checks for answers, in µs.
+/// The interval at which pending operations are polled, in µs.
 const LOOK_US: u64 = 10_000;
 
-/// Runs the liveness phase.
+/// Runs the liveness phase, and then checks the clients' history for linearizability.
 pub(super) fn close(world: &mut World) -> Result<(), Violation> {
     world.workload.stop(world.now_us);
     world.sessions.phase = Phase::Settling;
     upgrade::end_rollout(world);
+
     let core = core::recovers(world)?;
     core::finds_the_dead(world, &core)?;
+
     whole::heal(world);
     whole::agrees(world)?;
     service::sessions_are_served(world)?;
@@ -48,6 +48,7 @@ pub(super) fn close(world: &mut World) -> Result<(), Violation> {
         read_all(world)?;
         service::recovers_from_full_memory(world)?;
     }
+
     whole::agrees(world)?;
     upgrade::is_finished(world)?;
     calm::leader_stays(world)?;
@@ -62,11 +63,13 @@ pub(super) fn close(world: &mut World) -> Result<(), Violation> {
     whole::agrees(world)?;
     outage::ends_well(world)?;
     hung::leader_gives_way(world)?;
+
     read_all(world)?;
     service::sessions_are_served(world)?;
     service::comes_to_rest(world)?;
+
     let mut history = world.workload.history().clone();
-    // Each revision needs a write. These changed no key of the history, and may have any time.
+    // The checker needs a write for each revision. Revisions that the workload did not record changed no key of the history, so add each as a transaction that spans the whole run.
     let unrecorded = world.watch.unrecorded().iter().map(|at| {
         let returned = Some((world.now_us, Return::Written(*at)));
         Operation { client: u32::MAX, call: Call::Txn, invoked_us: 0, returned }
@@ -76,13 +79,14 @@ pub(super) fn close(world: &mut World) -> Result<(), Violation> {
         Some(at) => history.add_upgrade(Some((world.now_us, Return::Written(at)))),
         None => history.upgraded_at = Revision(u64::MAX),
     }
+
     checker::check(&history).map_err(|found| Violation {
         property: Property::Linearizability,
         detail: found.to_string(),
     })
 }
 
-/// Reads all keys from every server. This finds acknowledged writes that were lost.
+/// Reads all keys from every server, so that the history exposes any acknowledged write that was lost.
 fn read_all(world: &mut World) -> Result<(), Violation> {
     let mut asked = Vec::new();
     for host in 0..world.hosts.len() {
@@ -95,6 +99,7 @@ fn read_all(world: &mut World) -> Result<(), Violation> {
             asked.push(world.ask(client, call, host));
         }
     }
+
     let is_read = |answer: &Return| matches!(answer, Return::Read(_) | Return::Listed(_));
     if all_succeed(world, asked, is_read, READ_US)? {
         return Ok(());
@@ -103,7 +108,7 @@ fn read_all(world: &mut World) -> Result<(), Violation> {
     Err(Violation { property: Property::Liveness, detail })
 }
 
-/// Waits until all these requests have an answer that `is_success`. Returns false after `limit_us`.
+/// Runs the simulation until every operation in `asked` has a result that satisfies `is_success`. Returns false if that takes longer than `limit_us`.
 pub(super) fn all_succeed(
     world: &mut World,
     mut asked: Vec<OperationId>,

@@ -1,7 +1,6 @@
-//! A simple model of the store, which checks the answers of the real one.
+//! A simple reference model of the store, against which the simulator checks the real store's responses.
 //!
-//! It keeps every version for ever, has no index, and visits all keys for every request. So it
-//! shares neither data structures nor code with the store.
+//! The model keeps every version for ever, has no index, and scans all keys for every request. It shares neither data structures nor code with the store, so it is unlikely to share its bugs.
 
 mod access;
 mod claims;
@@ -35,20 +34,21 @@ pub(super) use self::quotas::charge;
 pub(super) struct Model {
     revision: i64,
     compacted: i64,
+    /// Whether the upgrade from the first store format, which kept no history, has been applied.
     is_upgraded: bool,
-    /// The versions of each key in order. A delete has version 0.
+    /// The versions of each key, oldest first. A delete is recorded as a tombstone whose `version` is 0.
     keys: BTreeMap<Bytes, Vec<KeyValue>>,
     /// All versions, in the order of their writes.
     changes: Vec<KeyValue>,
     pub(super) leases: BTreeMap<i64, Lease>,
-    /// The leases that ticks have ended, until the invariants take them.
+    /// The leases that have expired since the invariant checker last drained this list.
     pub(super) expired: Vec<i64>,
     claims: claims::Claims,
     pub(super) quotas: quotas::Quotas,
     versions: Versions,
-    /// The commands whose users lacked a right, until the invariants take them.
+    /// The commands that were rejected for lack of permission since the invariant checker last drained this list.
     pub(super) refused: Vec<Command>,
-    /// The keys that withdrawals have met, each with true if it was deleted. The invariants take them.
+    /// The existing lock keys that withdrawals named, each with whether it was deleted. The invariant checker drains this list.
     pub(super) withdrawn: Vec<(KeyValue, bool)>,
 }
 
@@ -67,13 +67,13 @@ impl Model {
         self.compacted = self.compacted.max(revision);
     }
 
-    /// Raises the revision to `first`, and drops the history, as a restore or a force must. A watch may start at `first`.
+    /// Raises the revision to `first` and drops the earlier history, as a restore or a forced recovery must. A watch may still start at `first`.
     pub(super) fn bump_to(&mut self, first: Revision) {
         self.revision = first.0.cast_signed();
         self.compacted = self.revision - 1;
     }
 
-    /// Returns whether a store has the revision, the present keys and the leases of this model.
+    /// Returns whether `store` has the same revision, the same current keys and values, and as many leases as this model.
     pub(super) fn is_in(&self, store: &Store) -> bool {
         let present = self.within(&[0], &[0], i64::MAX);
         let is_kept =
@@ -83,7 +83,7 @@ impl Model {
             && present.iter().all(is_kept)
     }
 
-    /// Returns whether `versions` are the keys at revision `first`, and then the changes up to `last`.
+    /// Returns whether `versions` consist of exactly the model's keys at revision `first`, followed by its changes up to revision `last`.
     pub(super) fn is_shown_by(&self, versions: &[Version], first: i64, last: i64) -> bool {
         let keys = versions.iter().take_while(|it| it.revision().0.cast_signed() <= first);
         let changes = &versions[keys.clone().count()..];
@@ -97,6 +97,7 @@ impl Model {
             }
         }
         kept.sort_by_key(|it| it.key());
+
         let found = kept.into_iter().chain(changes);
         let after = |at| self.changes.partition_point(|it| it.mod_revision <= at);
         let keys = self.within(&[0], &[0], first);
@@ -105,7 +106,7 @@ impl Model {
         found.map(|it| (it.key(), it.value(), it.revision().0.cast_signed())).eq(expected)
     }
 
-    /// Applies entries that no invariant checks.
+    /// Applies `entries` to rebuild an earlier state, and discards the events that the invariant checker would otherwise drain.
     pub(super) fn replay(&mut self, entries: &[&Entry]) {
         for command in entries.iter().flat_map(|entry| entry.commands().map_while(Result::ok)) {
             self.apply(&command);
@@ -113,17 +114,16 @@ impl Model {
         (self.expired, self.refused, self.withdrawn) = Default::default();
     }
 
-    /// Returns whether the store has a history.
+    /// Returns whether the store has been upgraded from its first format, and therefore keeps old versions.
     pub(super) fn is_upgraded(&self) -> bool {
         self.is_upgraded
     }
 
-    /// Returns the first revision whose events all members must have. They may give up those of the
-    /// compacted revision if it has no put.
+    /// Returns the first revision whose events every member must still have. A member may drop the events of the compacted revision itself if that revision contains no put.
     pub(super) fn first_sure_event(&self) -> i64 {
         let has_put =
             self.changes.iter().any(|it| it.mod_revision == self.compacted && it.version > 0);
-        self.compacted + i64::from(!has_put)
+        if has_put { self.compacted } else { self.compacted + 1 }
     }
 
     /// Returns the events of a watch up to revision `last`.
@@ -158,7 +158,7 @@ impl Model {
         let present = (self.revision, self.compacted);
         self.revision = at;
         if *result != Err(StoreError::Compacted) {
-            // The member may not have applied the last compactions.
+            // The member may lag behind the latest compactions, so a successful read of compacted history is valid too.
             self.compacted = 0;
         }
         let expected = self.execute(request, at);
@@ -175,6 +175,7 @@ impl Model {
                 Err(refusal.into())
             }
         };
+
         if !self.is_upgraded {
             self.compacted = self.revision;
         }
@@ -184,7 +185,7 @@ impl Model {
     fn execute_command(&mut self, command: &Command) -> Result<Effect, StoreError> {
         match command {
             Command::By(_, command) => self.execute_command(command),
-            // No check compares the result of a change.
+            // The result of an auth change is never checked, so any value will do.
             Command::Auth(change) => {
                 self.change_rights(change);
                 Ok(Effect::Unchanged)
@@ -261,7 +262,7 @@ impl Model {
         Ok(Effect::Unchanged)
     }
 
-    /// Returns the version of a key at a revision, if it had a value then.
+    /// Returns the version of `key` at revision `at`, or `None` if the key did not exist then.
     pub(super) fn get(&self, key: &[u8], at: i64) -> Option<&KeyValue> {
         let versions = self.keys.get(key)?;
         versions.iter().rfind(|version| version.mod_revision <= at).filter(|it| it.version > 0)
@@ -299,7 +300,7 @@ impl Model {
         self.changes.push(version);
     }
 
-    /// Returns the keys of a range that had a value at a revision.
+    /// Returns the keys in the range from `start` to `end` that existed at revision `at`. The bounds follow etcd's convention.
     pub(super) fn within(&self, start: &[u8], end: &[u8], at: i64) -> Vec<KeyValue> {
         let keys = self.keys.keys().filter(|key| is_inside(key, start, end));
         keys.filter_map(|key| self.get(key, at)).cloned().collect()
@@ -309,6 +310,7 @@ impl Model {
         let read_at = if request.revision > 0 { request.revision } else { at };
         let mut kvs = self.within(&request.key, &request.range_end, read_at);
         let count = kvs.len() as i64;
+
         let most = |most: i64| if most == 0 { i64::MAX } else { most };
         let has_filters = [
             request.min_mod_revision,
@@ -321,9 +323,10 @@ impl Model {
                 && (request.min_create_revision..=most(request.max_create_revision))
                     .contains(&it.create_revision)
         });
+
         let limit = if request.limit > 0 { request.limit as usize } else { usize::MAX };
         if request.sort_order() == SortOrder::None && !has_filters {
-            // etcd sorts only these.
+            // Like etcd: without a sort order or filters, it fetches only `limit + 1` keys, and sorts just those.
             kvs.truncate(limit.saturating_add(1));
         }
         let rank = |it: &KeyValue| match request.sort_target() {
@@ -337,6 +340,7 @@ impl Model {
             SortOrder::None | SortOrder::Ascend => kvs.sort_by_key(rank),
             SortOrder::Descend => kvs.sort_by_key(|it| Reverse(rank(it))),
         }
+
         let more = !request.count_only && kvs.len() > limit;
         kvs.truncate(if request.count_only { 0 } else { limit });
         if request.keys_only {
@@ -345,6 +349,7 @@ impl Model {
         RangeResponse { header: header(at), kvs, more, count }
     }
 
+    /// Executes a transaction, and rolls its changes back if it fails or exceeds a quota.
     fn txn(&mut self, request: &TxnRequest) -> Result<TxnResponse, StoreError> {
         let before = self.revision;
         let changes = self.changes.len();
@@ -416,6 +421,7 @@ impl Model {
         Ok(TxnResponse { header: header(0), succeeded, responses })
     }
 
+    /// Evaluates `compare` against the keys at revision `at`.
     fn holds(&self, compare: &Compare, at: i64) -> bool {
         let found = self.within(&compare.key, &compare.range_end, at);
         if found.is_empty() {
@@ -450,7 +456,7 @@ fn matches(compare: &Compare, found: &KeyValue) -> bool {
     }
 }
 
-/// Returns a header that names no member.
+/// Returns a response header with only the revision set.
 pub(super) fn header(revision: i64) -> Option<ResponseHeader> {
     Some(ResponseHeader { revision, ..ResponseHeader::default() })
 }

@@ -1,16 +1,17 @@
-//! The calls of all clients with their start times, and the answers with their arrival times.
+//! Records a history in the sense of Jepsen: every client operation with its invocation time, and its result with the completion time.
 //!
 //! ```text
 //!   client 0   |---- set k1 = 7 ----|  revision 3
 //!   client 1         |--- get k1 ------------|  7, of revision 3
-//!   client 2              |- delete k1 ...............  never answered: outcome unknown
+//!   client 2              |- delete k1 ...............  no response: indeterminate
 //!            --------------------------------------------> time
 //! ```
 //!
-//! A history is the checker's only input, as in Herlihy and Wing, "Linearizability" (1990). The
-//! answer determines the effect of a write. A [`Written`] one took effect once, between call and
-//! answer. A [`NotDone`] one never takes effect. An [`Unknown`] or unanswered one may take effect
-//! once, at any time after its call, or never.
+//! A history is the checker's only input, as in Herlihy and Wing, "Linearizability" (1990). The result determines the effect of a write:
+//!
+//! - [`Written`] (Jepsen's `:ok`): the write took effect once, between invocation and completion.
+//! - [`NotDone`] (`:fail`): the write never takes effect.
+//! - [`Unknown`] or no result (`:info`): the write is *indeterminate*. It may take effect once, at any time after its invocation, or never.
 //!
 //! [`Written`]: Return::Written
 //! [`NotDone`]: Return::NotDone
@@ -25,12 +26,12 @@ use serde::Serialize;
 
 use mokv::types::Revision;
 
-/// A key of the workload. The store receives its `Display`, such as `k12`.
+/// A key of the workload. In the store it is named by its `Display` text, such as `k12`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
 #[serde(transparent)]
 pub struct Key(pub u16);
 
-/// A value of the workload. Every `Set` of a run has its own value, which thus identifies it.
+/// A value of the workload. Every `Set` of a run writes a unique value, so a value identifies its write.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
 #[serde(transparent)]
 pub struct Value(pub u64);
@@ -42,10 +43,10 @@ pub enum Call {
     Set {
         /// The key to write.
         key: Key,
-        /// The value, which no other `Set` of this history has.
+        /// The value to write. It must be unique within the history.
         value: Value,
     },
-    /// Removes a key. If it is missing, this is a read without a value.
+    /// Removes a key. A delete of a missing key changes nothing, and counts as a read that returned no value.
     Delete {
         /// The key to remove.
         key: Key,
@@ -60,12 +61,11 @@ pub enum Call {
         /// The key to read.
         key: Key,
     },
-    /// Reads all keys at one moment, linearizably.
+    /// Reads a snapshot of all keys, linearizably.
     List,
-    /// Executes a transaction, which changes only other keys, or compacts the store. The
-    /// invariants check the result.
+    /// Executes a transaction on keys outside of this history, or compacts the store. The checker only orders its revision; the simulator's invariants check the result.
     Txn,
-    /// Reads a range of keys. The invariants check the response.
+    /// Reads a range of keys. The checker ignores it; the simulator's invariants check the response.
     Range,
 }
 
@@ -74,10 +74,9 @@ pub enum Call {
 pub enum Return {
     /// A write took effect with this revision.
     Written(Revision),
-    /// The value that a `Get` or `StaleGet` found, with the revision of its write. `None` if there
-    /// was none, or if a `Delete` or a `Txn` had no effect.
+    /// The value that a `Get` or `StaleGet` returned, with the revision of its write. `None` if the key was missing, or if a `Delete` or a `Txn` had no effect.
     Read(Option<(Value, Revision)>),
-    /// The entries that a `List` found.
+    /// The entries that a `List` returned.
     Listed(BTreeMap<Key, (Value, Revision)>),
     /// The call had no effect and never will.
     NotDone,
@@ -85,30 +84,29 @@ pub enum Return {
     Unknown,
 }
 
-/// One call of one client, with its answer.
+/// One call of one client, from its invocation to its completion.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Operation {
-    /// The client that called.
+    /// The client that invoked the operation.
     pub client: u32,
     /// The request.
     pub call: Call,
-    /// The time of the call.
+    /// The time of the invocation.
     pub invoked_us: u64,
-    /// The time of the answer, not before `invoked_us`, and the answer, of a kind that fits `call`.
-    /// `None` if there was none by the end of the run, which is equivalent to [`Return::Unknown`].
+    /// The completion time, which is not before `invoked_us`, and the result, whose kind matches `call`. `None` if the operation was still in flight at the end of the run, which is equivalent to [`Return::Unknown`].
     pub returned: Option<(u64, Return)>,
 }
 
-/// The operations of one run, beginning with an empty map, with every write that any client sent.
+/// The operations of one run. The history starts from an empty map, and must include every write that any client sent.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct History {
-    /// In the order of their calls.
+    /// All operations, in invocation order.
     pub operations: Vec<Operation>,
-    /// Before this revision, a delete of a missing key had a revision, too.
+    /// The revision of the store's format upgrade. Before it, even a delete of a missing key consumed a revision.
     pub upgraded_at: Revision,
 }
 
-/// The client number of the upgrade.
+/// The client number for the format upgrade, which no client sends.
 const NOBODY: u32 = u32::MAX;
 
 /// The position of an operation in its [`History`].
@@ -122,8 +120,7 @@ impl History {
         History::default()
     }
 
-    /// Adds the upgrade of a cluster, which has a revision and which no client sent. It may have
-    /// been at any time until `returned`.
+    /// Adds the format upgrade of the cluster as a write, because it consumes a revision although no client sent it. The upgrade may have taken effect at any time from the start of the run until the time in `returned`.
     pub fn add_upgrade(&mut self, returned: Option<(u64, Return)>) {
         if let Some((_, Return::Written(revision))) = returned {
             self.upgraded_at = revision;
@@ -132,11 +129,10 @@ impl History {
         self.operations.insert(0, upgrade);
     }
 
-    /// Adds a call. A client must call later than its last answer arrived, because operations that
-    /// touch in time count as overlapping.
+    /// Records the invocation of an operation. A client must invoke it strictly after its last operation completed, because operations that touch in time count as concurrent.
     ///
     /// # Panics
-    /// When `now_us` is before the previous call.
+    /// When `now_us` is before the previous invocation.
     pub fn begin(&mut self, client: u32, call: Call, now_us: u64) -> OperationId {
         let last_us = self.operations.last().map_or(0, |last| last.invoked_us);
         assert!(last_us <= now_us, "a call at {now_us} us is noted after one at {last_us} us");
@@ -144,10 +140,10 @@ impl History {
         OperationId(self.operations.len() - 1)
     }
 
-    /// Adds the answer to a call.
+    /// Records the completion of operation `id`.
     ///
     /// # Panics
-    /// When the call has an answer, began later than `now_us`, or cannot have this answer.
+    /// When the operation has already completed, was invoked after `now_us`, or cannot have this kind of result.
     pub fn finish(&mut self, id: OperationId, answer: Return, now_us: u64) {
         let operation = &mut self.operations[id.0];
         assert!(operation.returned.is_none(), "answered twice: {operation}");
@@ -158,7 +154,7 @@ impl History {
 }
 
 impl Operation {
-    /// Returns the time of the answer and the answer, or `None` if the outcome is unknown.
+    /// Returns the completion time and the result, or `None` if the operation is indeterminate.
     #[must_use]
     pub fn answer(&self) -> Option<(u64, &Return)> {
         match &self.returned {
@@ -197,7 +193,7 @@ impl Call {
         }
     }
 
-    /// Returns whether `answer` is of a kind that this call can have.
+    /// Returns whether this kind of call can have `answer` as its result.
     fn may_return(&self, answer: &Return) -> bool {
         match answer {
             Return::Written(_) => self.is_write(),

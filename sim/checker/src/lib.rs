@@ -1,4 +1,4 @@
-//! Decides whether the calls of clients and their answers are linearizable.
+//! A linearizability checker for histories of client operations, like Jepsen's Knossos.
 //!
 //! The simulator and the chaos tests of real servers record a [`history::History`], and pass it to
 //! [`checker::check`].

@@ -11,21 +11,18 @@ use crate::world::World;
 use mokv::gossip::State;
 use mokv::types::{NodeId, Term};
 
-/// The time for which a follower is cut off from its leader only, in µs.
+/// The duration of the partition between one follower and its leader, in µs.
 const CUT_US: u64 = 3_000_000;
-/// The time after which no earlier probe is open, in µs. With the worst local health a probe takes
-/// several periods.
+/// The time to wait until all earlier gossip probes have ended, in µs. At the worst Lifeguard local health score, a probe takes several protocol periods.
 const SETTLE_US: u64 = 6_000_000;
-/// The length of a pause, in µs. The probes of the process are late after that, but its peers do
-/// not declare it dead.
+/// The duration of a process pause, in µs. It is long enough for the process's own probes to time out, but too short for its peers to declare it dead.
 const STALL_US: u64 = 1_500_000;
-/// The time for which the cluster is observed after that, in µs.
+/// The time for which the cluster is observed after a pause, in µs.
 const WATCH_US: u64 = 3_000_000;
 /// The interval between two checks, in µs.
 const LOOK_US: u64 = 100_000;
 
-/// Cuts off one follower from the leader only. The follower must not depose the leader: the other
-/// servers reject its candidacy while they receive heartbeats (Raft §6, thesis §4.2.3).
+/// Partitions one follower from the leader only, and checks that the leader is not deposed. The other servers must reject the follower's candidacy as long as they receive heartbeats (Raft §6, thesis §4.2.3).
 pub(super) fn leader_stays(world: &mut World) -> Result<(), Violation> {
     let Some((leader, term)) = leadership(world) else { return Ok(()) };
     let Some(follower) = pick(world, Some(leader)) else { return Ok(()) };
@@ -33,9 +30,10 @@ pub(super) fn leader_stays(world: &mut World) -> Result<(), Violation> {
     let ids: BTreeSet<NodeId> = others.filter_map(|host| Some(host.server()?.id)).collect();
     let in_play = world.watch.configurations_in_play();
     if !in_play.iter().all(|configuration| core::decides(configuration, &ids)) {
-        // Without this follower there is no majority, because other voters are gone for good.
+        // Skip the check: other voters are permanently gone, so the leader needs this follower for a majority.
         return Ok(());
     }
+
     world.say(|| format!("=== n{} is cut off from its leader n{} only", follower + 1, leader + 1));
     world.network.block((leader, follower));
     world.network.block((follower, leader));
@@ -43,7 +41,7 @@ pub(super) fn leader_stays(world: &mut World) -> Result<(), Violation> {
     let now = leadership(world);
     world.network.heal();
 
-    // A transfer by priority may be due, and may be under way.
+    // The leader may legitimately be transferring its leadership to a member with a higher priority.
     let target = world.hosts[leader].server().and_then(|server| server.preferred);
     let is_preferred = |host: &Host| {
         host.identity.is_some_and(|id| target == Some((term, id)))
@@ -53,18 +51,22 @@ pub(super) fn leader_stays(world: &mut World) -> Result<(), Violation> {
     if now == Some((leader, term)) || world.hosts.iter().any(is_preferred) {
         return Ok(());
     }
+
     let detail = format!("host {leader} led in term {term} and was deposed: {now:?} leads");
     Err(Violation { property: Property::Liveness, detail })
 }
 
-/// Pauses a process. On its return it handles its timers before it reads the answers to its probes.
-/// It must attribute the missing answers to its own pause and suspect no member (Lifeguard §IV-A).
+/// Pauses a process, and checks that it suspects no live member afterwards.
+///
+/// When the process resumes, its timers fire before it reads the acks to its probes. It must attribute the missing acks to its own pause (Lifeguard §IV-A).
 pub(super) fn nobody_is_blamed(world: &mut World) -> Result<(), Violation> {
     let Some(stalled) = pick(world, None) else { return Ok(()) };
     world.run_for(SETTLE_US * (1 + world.plan.speeds.round_trip_us / 250_000))?;
+
     world.say(|| format!("=== n{} is paused", stalled + 1));
     world.hosts[stalled].stalled_until_us = world.now_us + STALL_US;
     world.hosts[stalled].wakes_by_timer = true;
+
     let end_us = world.now_us + STALL_US + WATCH_US;
     while world.now_us < end_us {
         world.run_for(LOOK_US)?;
@@ -81,11 +83,13 @@ pub(super) fn nobody_is_blamed(world: &mut World) -> Result<(), Violation> {
 pub(super) fn transfer_is_given_up(world: &mut World) -> Result<(), Violation> {
     let Some((leader, _)) = leadership(world) else { return Ok(()) };
     let Some(stalled) = pick(world, Some(leader)) else { return Ok(()) };
+
     world
         .say(|| format!("=== n{} is to hand over while n{} is suspended", leader + 1, stalled + 1));
     world.hosts[stalled].stalled_until_us = world.now_us + STALL_US;
     world.tell(leader, Input::Transfer);
     world.run_for(STALL_US + WATCH_US)?;
+
     let client = world.workload.add_client();
     let value = world.workload.value();
     let asked = world.ask(client, Call::Set { key: Key(0), value }, leader);
@@ -93,6 +97,7 @@ pub(super) fn transfer_is_given_up(world: &mut World) -> Result<(), Violation> {
     if super::all_succeed(world, vec![asked], is_written, WATCH_US)? {
         return Ok(());
     }
+
     let answer = world.workload.answer_of(asked);
     let detail = format!("after a failed leadership transfer, a write got {answer:?}");
     Err(Violation { property: Property::Liveness, detail })
@@ -106,6 +111,7 @@ fn pick(world: &mut World, except: Option<usize>) -> Option<usize> {
     (count > 0).then(|| hosts[world.prng.below(count) as usize])
 }
 
+/// Returns a member that the server on host `at` suspects, although that member is running.
 fn suspect_of(world: &World, at: usize) -> Option<NodeId> {
     let gossip = world.hosts[at].server()?.service.replica().gossip();
     let is_running = |id: NodeId| {
@@ -115,6 +121,7 @@ fn suspect_of(world: &World, at: usize) -> Option<NodeId> {
     blamed.find(|member| is_running(member.id)).map(|member| member.id)
 }
 
+/// Returns the host and the term of the current leader.
 pub(super) fn leadership(world: &World) -> Option<(usize, Term)> {
     let at = world.leader()?;
     let outline = world.hosts[at].server()?.service.replica().raft().outline();

@@ -1,4 +1,4 @@
-//! Heals only a core of the cluster. It must elect a leader and commit, whatever the others do.
+//! Heals only a minimal quorum of servers, the *core*, and checks that it elects a leader and commits while all other servers stay faulty.
 
 use std::collections::BTreeSet;
 
@@ -10,24 +10,22 @@ use crate::world::World;
 use mokv::gossip::State;
 use mokv::types::{Configuration, ELECTION_TIMEOUT_MS, NodeId};
 
-/// A healthy core commits within this many of the longest election timers that its servers have.
+/// The healed quorum must commit within this many election timeouts, measured with the longest timeout among its servers.
 const ELECTIONS: u64 = 5;
-/// The most cores that may lose their majority to a change of the voters, one after the other.
+/// The maximum number of attempts to pick a quorum to heal. An attempt is repeated if a concurrent membership change costs the chosen servers their majority.
 const MOST_CORES: u32 = 5;
-/// The time for the processes of the core to start and to find each other, in µs.
+/// The time that the healed servers get to start and to connect to each other, in µs.
 pub(super) const START_US: u64 = 3_000_000;
-/// The interval between two writes to the core, in µs.
+/// The interval between two test writes to the healed quorum, in µs.
 const PROBE_US: u64 = 300_000;
-/// The limit for declaring a failed member dead, in µs: a probe of each member and the longest
-/// suspicion (SWIM §4.3, Lifeguard §IV-B), with a margin for refuted suspicions.
+/// The time within which gossip must declare a failed member dead, in µs. It covers one probe of each member and the longest suspicion timeout (SWIM §4.3, Lifeguard §IV-B), with a margin for refuted suspicions.
 const DEATH_US: u64 = 40_000_000;
 /// The interval between two checks, in µs.
 const LOOK_US: u64 = 1_000_000;
 
-/// Heals just enough servers to form a quorum, and returns their hosts. They must commit soon.
+/// Heals just enough servers to form a quorum (the core), checks that they soon commit a write, and returns their hosts.
 ///
-/// A leader outside of the core that can still reach it in one direction may add voters, so that
-/// the core loses its majority. Then a new core is chosen.
+/// A leader outside of the core that can still reach it in one direction may add voters, so that the core loses its majority. In that case a new core is chosen.
 pub(super) fn recovers(world: &mut World) -> Result<Vec<usize>, Violation> {
     for _ in 0..MOST_CORES {
         let core = heal(world)?;
@@ -44,8 +42,9 @@ pub(super) fn recovers(world: &mut World) -> Result<Vec<usize>, Violation> {
 
 /// Heals just enough servers to form a quorum, and returns their hosts.
 fn heal(world: &mut World) -> Result<Vec<usize>, Violation> {
-    // Before the first commit, only the creator may have the configuration.
+    // Before the first commit, the configuration may exist only on the server that created the cluster, so no quorum is required.
     let in_play = if world.watch.is_founded() { in_play(world) } else { Vec::new() };
+
     let mut hosts: Vec<usize> = (0..world.hosts.len()).collect();
     world.prng.shuffle(&mut hosts);
     let mut core: Vec<usize> = Vec::new();
@@ -60,10 +59,12 @@ fn heal(world: &mut World) -> Result<Vec<usize>, Violation> {
             core.push(at);
         }
     }
+
     if !in_play.iter().all(|configuration| decides(configuration, &ids)) {
         let detail = format!("no majority is left of {in_play:?}");
         return Err(Violation { property: Property::Liveness, detail });
     }
+
     world.kept_down = (0..world.hosts.len()).filter(|at| !core.contains(at)).collect();
     world.hosts[0].may_bootstrap &= !world.watch.has_cluster();
     world.network.heal();
@@ -71,19 +72,20 @@ fn heal(world: &mut World) -> Result<Vec<usize>, Violation> {
     for at in 0..world.hosts.len() {
         if core.contains(&at) { world.heal(at) } else { leave_broken(world, at, &core) }
     }
+
     world.say(|| format!("=== only {core:?} are healed"));
     world.run_for(START_US)?;
     Ok(core)
 }
 
-/// Returns the server of a machine, unless its data is damaged or it has left.
+/// Returns the id of the server on `host`, unless the host is retired or its disk has corruption that recovery cannot repair.
 pub(crate) fn sound_server(host: &Host) -> Option<NodeId> {
     host.identity.filter(|_| matches!(host.lied, None | Some(Answer::Repair)) && !host.is_retired)
 }
 
-/// Returns every configuration that the core may have to act under. It includes those in which a
-/// sound learner has become a voter and has replaced the earlier server of the same name. A leader may admit
-/// a server that has just stopped with damage, but that one never catches up.
+/// Returns every configuration in which the healed servers may need a majority.
+///
+/// That includes future configurations, in which each learner with intact data has been promoted and has replaced the voter of the same name. Other learners are ignored: a leader may admit a server that has just stopped because of corruption, but that server never catches up.
 fn in_play(world: &World) -> Vec<Configuration> {
     let mut in_play = world.watch.configurations_in_play();
     let present: BTreeSet<NodeId> = world.hosts.iter().filter_map(sound_server).collect();
@@ -99,7 +101,7 @@ fn in_play(world: &World) -> Vec<Configuration> {
     in_play
 }
 
-/// Leaves a server outside of the core down, with a hanging disk, or partly or fully cut off.
+/// Gives a server outside of the healed quorum a permanent fault: a crash, a hung disk, or a one-way or two-way partition from the quorum.
 fn leave_broken(world: &mut World, at: usize, core: &[usize]) {
     match world.prng.below(5) {
         0 => world.kill(at),
@@ -122,38 +124,42 @@ pub(crate) fn decides(configuration: &Configuration, ids: &BTreeSet<NodeId>) -> 
     majority(&configuration.voters) && majority(&configuration.outgoing)
 }
 
-/// Returns whether the core is a majority in the configuration of each of its servers.
+/// Returns whether the servers on the hosts in `core` form a majority in the configuration of each of them.
 pub(super) fn still_decides(world: &World, core: &[usize]) -> bool {
     let servers = || core.iter().filter_map(|at| world.hosts[*at].server());
     let ids: BTreeSet<NodeId> = servers().map(|server| server.id).collect();
     servers().all(|server| decides(server.service.replica().raft().configuration(), &ids))
 }
 
-/// Returns whether the core commits a write within the limit for elections.
+/// Sends writes to the hosts in `core`, and returns whether one commits within `ELECTIONS` election timeouts plus the time to replicate the backlog.
 pub(super) fn commits(world: &mut World, core: &[usize]) -> Result<bool, Violation> {
     if core.is_empty() {
         return Ok(true);
     }
+
     let servers = core.iter().filter_map(|at| world.hosts[*at].server());
     let timeouts_ms = servers.map(|server| server.service.replica().timing().election_ms());
     let timer_us = 2_000 * timeouts_ms.fold(2 * ELECTION_TIMEOUT_MS, u64::max);
-    // In some plans, the leader sends a single entry per round trip.
+    // With some settings the leader sends a single entry per round trip, so allow one round trip for each entry of the backlog.
     let round_trip_us = 2 * world.plan.latency_us.1;
     let end_us = world.deadline_us(ELECTIONS * timer_us + backlog(world, core) * round_trip_us);
+
     let mut asked: Vec<OperationId> = Vec::new();
     for host in core.iter().cycle() {
         if world.now_us >= end_us {
             break;
         }
+
         let value = world.workload.value();
         let client = world.workload.add_client();
-        // A full cluster commits only deletes. This one is of a key that no client writes.
+        // A cluster at its memory limit accepts only deletes. Delete a key that no client writes, so that the data stays the same.
         let call = match world.plan.limits_memory() {
             true => Call::Delete { key: Key(world.plan.keys) },
             false => Call::Set { key: Key(0), value },
         };
         asked.push(world.ask(client, call, *host));
         world.run_until(world.deadline_us(PROBE_US))?;
+
         let is_written = |id: &OperationId| {
             matches!(world.workload.answer_of(*id), Some(Return::Written(_) | Return::Read(None)))
         };
@@ -164,7 +170,7 @@ pub(super) fn commits(world: &mut World, core: &[usize]) -> Result<bool, Violati
     Ok(false)
 }
 
-/// Returns the most entries that a leader may have to send to a server.
+/// Returns an upper bound for the number of entries that a leader must replicate to one of the servers in `core`.
 fn backlog(world: &World, core: &[usize]) -> u64 {
     let servers = core.iter().filter_map(|at| world.hosts[*at].server());
     let outlines: Vec<_> =
@@ -185,7 +191,7 @@ fn nothing_committed(world: &World, core: &[usize]) -> Violation {
     Violation { property: Property::Liveness, detail }
 }
 
-/// Waits until the core has declared all members dead that are down.
+/// Checks that the servers in `core` declare every crashed member dead within `DEATH_US`.
 pub(super) fn finds_the_dead(world: &mut World, core: &[usize]) -> Result<(), Violation> {
     let end_us = world.deadline_us(DEATH_US);
     loop {
@@ -200,7 +206,7 @@ pub(super) fn finds_the_dead(world: &mut World, core: &[usize]) -> Result<(), Vi
     }
 }
 
-/// Returns a host of the core that considers one of `dead` alive or suspect.
+/// Returns a host in `core` whose gossip still lists one of the `dead` members as alive or suspect, together with that member.
 fn believed_alive(world: &World, core: &[usize], dead: &[NodeId]) -> Option<(usize, NodeId)> {
     core.iter().find_map(|host| {
         let gossip = world.hosts[*host].server()?.service.replica().gossip();

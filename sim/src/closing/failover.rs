@@ -1,4 +1,4 @@
-//! Checks that the clients of the surviving members do not notice the death of the leader.
+//! Checks that a leader failure is invisible to the clients of the surviving members: their calls in flight still succeed.
 
 use std::collections::BTreeSet;
 
@@ -9,16 +9,16 @@ use crate::violation::{Property, Violation};
 use crate::world::World;
 use mokv::types::NodeId;
 
-/// The limit for calls after a kill, in µs, on fast machines: less than an election timeout.
+/// The time within which calls must succeed after the leader of a fast three-server cluster is killed, in µs. It is less than an election timeout, so the followers must react to the closed connection.
 const QUICK_US: u64 = 250_000;
-/// The most that a message of such machines takes, in µs.
+/// The highest message latency at which a cluster counts as fast, in µs.
 const FAST_US: u64 = 5_000;
-/// The limit otherwise, in µs.
+/// The time within which calls must succeed after a leader failure in all other cases, in µs.
 const LIMIT_US: u64 = 15_000_000;
 /// The time for which a leader is paused, in µs.
 const PAUSE_US: u64 = 3_000_000;
 
-/// Sends writes and reads to all followers, and then kills or pauses the leader or breaks the links to it.
+/// Sends a write and a read to each follower, and then kills the leader, pauses it, or breaks the links to it. Checks that all of these calls succeed.
 pub(super) fn goes_unnoticed(world: &mut World) -> Result<(), Violation> {
     let Some((leader, _)) = calm::leadership(world) else { return Ok(()) };
     let others = world.hosts.iter().filter(|host| host.number != leader);
@@ -32,12 +32,14 @@ pub(super) fn goes_unnoticed(world: &mut World) -> Result<(), Violation> {
     {
         return Ok(());
     }
+
     let installs = world.watch.installed;
     let asked: Vec<_> = followers.iter().flat_map(|at| ask(world, *at)).collect();
     let Speeds { round_trip_us, .. } = world.plan.speeds;
     let latency_us = world.plan.latency_us.1;
     let delay_us = world.prng.below(3 * latency_us + 2 * round_trip_us);
     world.run_for(delay_us)?;
+
     let fault = world.prng.below(4);
     world.say(|| format!("=== the leader n{} has fault {fault}", leader + 1));
     match fault {
@@ -45,12 +47,15 @@ pub(super) fn goes_unnoticed(world: &mut World) -> Result<(), Violation> {
         1 => followers.iter().for_each(|at| world.break_link(*at, id, delay_us)),
         _ => world.kill(leader),
     }
-    // Among more servers, the votes may split.
+
+    // The short limit applies only with two followers. With more, a split vote can delay the election.
     let is_fast = latency_us <= FAST_US && world.plan.speeds.patience() == 1 && ids.len() == 2;
     let limit_us = if fault > 1 && is_fast { QUICK_US } else { LIMIT_US };
     let is_served = |it: &Return| matches!(it, Return::Written(_) | Return::Read(_));
     let are_served = super::all_succeed(world, asked.clone(), is_served, limit_us)?;
     world.start(leader);
+
+    // A follower that installs a snapshot cannot determine the outcome of its writes, so failures are tolerated then.
     if are_served || world.watch.installed > installs {
         return Ok(());
     }

@@ -1,5 +1,4 @@
-//! Takes a zone or the standbys away for longer than the dead-server timeout. The cluster must return to its former
-//! size without an operator.
+//! Takes a minority of the machines, or all standbys (non-voters), offline for longer than the timeout after which dead members are removed. Afterwards the cluster must return to its former size without an operator.
 
 use super::{hung, whole};
 use crate::violation::{Property, Violation};
@@ -7,7 +6,7 @@ use crate::world::World;
 
 /// The check runs for one seed in this many.
 const ONE_IN: u64 = 2;
-/// The time in which gossip finds the dead, and the leader removes them, in µs.
+/// The time that gossip gets to detect the dead members, and the leader to remove them, in µs.
 const REMOVAL_US: u64 = 15_000_000;
 
 pub(super) fn ends_well(world: &mut World) -> Result<(), Violation> {
@@ -39,7 +38,7 @@ pub(super) fn ends_well(world: &mut World) -> Result<(), Violation> {
     }
     world.run_for(1_000 * world.plan.dead_after_ms + REMOVAL_US)?;
 
-    // This requires that each machine runs, and votes unless it is a non-voter.
+    // Convergence requires that every machine runs again, and is a voter unless it is configured as a non-voter.
     whole::heal(world);
     whole::agrees(world)?;
     world.lacks_operator = false;
@@ -53,7 +52,7 @@ pub(super) fn ends_well(world: &mut World) -> Result<(), Violation> {
     }
 }
 
-/// Returns the machines that go away, and those that stay, which are a majority.
+/// Returns the hosts to take offline, and the hosts that stay online, which form a majority.
 fn choose(world: &mut World) -> (Vec<usize>, Vec<usize>) {
     let running = world.hosts.iter().filter(|host| host.server().is_some());
     let mut staying = Vec::from_iter(running.map(|host| host.number));
@@ -66,7 +65,7 @@ fn choose(world: &mut World) -> (Vec<usize>, Vec<usize>) {
     (staying.split_off(needed.unwrap_or(staying.len())), staying)
 }
 
-/// Returns whether a machine has the seat of a non-voter.
+/// Returns whether the server on host `at` is registered in the member list as a permanent non-voter.
 fn is_held(world: &World, at: usize) -> bool {
     let server = world.hosts[at].server();
     server.is_some_and(|server| {

@@ -1,4 +1,4 @@
-//! Checks that a healed cluster serves its sessions, recovers from full memory, and comes to rest.
+//! Checks that a healed cluster serves the watch, lease and lock sessions of its clients, recovers from full memory, and finally quiesces.
 
 use bytes::Bytes;
 
@@ -10,17 +10,16 @@ use crate::world::{Phase, World};
 use mokv::proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest};
 use mokv::service::{Error, Request};
 
-/// The limit for each condition, in µs. The leases of a lock's queue expire one after another.
+/// The time within which each condition must become true, in µs. It is long because the leases of the clients that wait for a lock expire one after another.
 const LIMIT_US: u64 = 60_000_000;
 /// The interval between two checks, in µs.
 const LOOK_US: u64 = 100_000;
-/// The number of values whose size is the memory limit.
+/// Each value that is written to fill the memory has the size of the memory limit divided by this number.
 const FILLERS: usize = 8;
-/// The most tries of a write. A member without memory may fall behind, and the snapshot that it then
-/// gets leaves the outcome of its writes unknown. The last try goes to the leader.
+/// The maximum number of attempts for one write. A member with full memory may fall behind and receive a snapshot, which makes its pending writes indeterminate. So `write` sends its last attempt to the leader.
 const TRIES: usize = 3;
 
-/// Waits until all watches have their events, no candidate waits, and all leases have expired.
+/// Waits until every watch has received its events, no client waits for a lock, and all leases have expired.
 pub(super) fn sessions_are_served(world: &mut World) -> Result<(), Violation> {
     eventually(world, |world| {
         world.sessions.all.iter().try_for_each(|session| session.is_served(world))?;
@@ -33,7 +32,7 @@ pub(super) fn sessions_are_served(world: &mut World) -> Result<(), Violation> {
     })
 }
 
-/// Fills the memory, and deletes all keys through any members. Then each must accept values again.
+/// Fills the memory, and then deletes all keys through varying members. Checks that the alarms clear and that each member accepts puts again.
 pub(super) fn recovers_from_full_memory(world: &mut World) -> Result<(), Violation> {
     world.say(|| "=== the memory is filled".to_owned());
     let members = members(world);
@@ -50,10 +49,12 @@ pub(super) fn recovers_from_full_memory(world: &mut World) -> Result<(), Violati
             }
         }
     }
+
     let all = world.watch.model().within(&[0], &[0], i64::MAX);
     for (found, host) in all.into_iter().zip(members.iter().cycle()) {
         delete(world, *host, found.key)?;
     }
+
     eventually(world, |world| {
         match world
             .hosts
@@ -67,18 +68,20 @@ pub(super) fn recovers_from_full_memory(world: &mut World) -> Result<(), Violati
             None => Ok(()),
         }
     })?;
+
     members.into_iter().try_for_each(|host| succeeds(world, host, put("f".to_owned(), len_bytes)))
 }
 
-/// Closes the sessions. Then all calls must end, none may keep history from being freed, and the logs are marked.
+/// Closes the client sessions and checks that every server quiesces: all calls end, compacted history is freed, pending lock withdrawals finish, and the end of the log is marked on disk.
 pub(super) fn comes_to_rest(world: &mut World) -> Result<(), Violation> {
     world.sessions.phase = Phase::Closed;
     let host = members(world)[0];
-    // A compaction frees the event of the first write.
+    // Write twice, so that the compaction below has at least one event to free.
     (0..2).try_for_each(|_| succeeds(world, host, put("f".to_owned(), 0)))?;
     let revision = world.watch.model().revision();
-    // It is refused if the cluster has compacted by itself.
+    // Ignore the result: the request is rejected if automatic compaction has already reached this revision.
     let _ = world.call(host, Request::Compact(CompactionRequest { revision, physical: false }))?;
+
     eventually(world, |world| {
         for (server, disk) in world.hosts.iter().filter_map(|it| Some((it.server()?, &it.disk))) {
             let id = server.id;
@@ -111,6 +114,7 @@ fn delete(world: &mut World, host: usize, key: Bytes) -> Result<(), Violation> {
             Request::DeleteRange(DeleteRangeRequest { key, ..Default::default() }),
         );
     };
+
     for _ in 0..TRIES {
         let client = world.workload.add_client();
         let asked = world.ask(client, Call::Delete { key }, host);
@@ -124,7 +128,7 @@ fn delete(world: &mut World, host: usize, key: Bytes) -> Result<(), Violation> {
     fail(Property::Liveness, format!("a full cluster does not delete {key}"))
 }
 
-/// Repeats a write while its outcome is unknown.
+/// Sends a write, and retries it while its outcome is unknown. The last attempt goes to the leader.
 fn write(
     world: &mut World,
     host: usize,
@@ -161,6 +165,7 @@ fn members(world: &World) -> Vec<usize> {
     world.hosts.iter().filter(|host| !host.is_retired).map(|host| host.number).collect()
 }
 
+/// Runs the simulation until `check` passes, for at most `LIMIT_US`, and returns its last result.
 fn eventually(
     world: &mut World,
     check: impl Fn(&World) -> Result<(), Violation>,

@@ -1,5 +1,4 @@
-//! Gives one voter a lasting fault that leaves its heartbeats intact. The others must go on, and a voter
-//! that stays ready must serve.
+//! Gives one voter a gray failure: a lasting fault, such as a full disk or a link that drops large messages, that does not affect its heartbeats. The other voters must keep serving. The faulty voter must either serve too, or report that it is not ready.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,16 +13,16 @@ use mokv::types::NodeId;
 
 /// The check runs for one seed in this many.
 const ONE_IN: u64 = 4;
-/// The interval between two large writes to a server, and two looks at the servers, in µs.
+/// The interval at which large writes are sent and the servers are checked, in µs.
 const STEP_US: u64 = 250_000;
-/// The number of such steps in which the large writes fill a disk.
+/// The number of `STEP_US` intervals that the large writes need to fill a disk.
 const FILL_STEPS: u64 = 32;
-/// The limit for a ready voter to serve, as a multiple of the timeout of its calls.
+/// The time within which a ready voter must serve a call, as a multiple of the call timeout.
 const CALL_TIMEOUTS: u64 = 16;
 
-/// A voter's fault, and the clients that write large values through it and through another voter.
+/// Two clients that keep writing large values, one through the faulty voter and one through a healthy voter.
 struct Trouble {
-    /// The hosts, each with its last write.
+    /// The host of each client, and the client's latest write.
     writers: [(usize, Option<RequestId>); 2],
 }
 
@@ -33,11 +32,13 @@ pub(super) fn ready_voters_serve(world: &mut World) -> Result<(), Violation> {
     let running = world.hosts.iter().filter_map(|host| Some((host.number, host.server()?.id)));
     let voters: BTreeMap<usize, NodeId> =
         running.filter(|(_, id)| replica.raft().configuration().is_voter(*id)).collect();
+
     let mut hosts = Vec::from_iter(voters.keys().copied());
     world.prng.shuffle(&mut hosts);
     let victim = if world.prng.below(3) == 0 { leader } else { hosts[0] };
     let others = Vec::from_iter(hosts.iter().copied().filter(|at| *at != victim));
     let ids: BTreeSet<NodeId> = others.iter().map(|at| voters[at]).collect();
+
     if world.prng.below(ONE_IN) > 0
         || world.plan.limits_memory()
         || world.plan.speeds.patience() > 1
@@ -45,13 +46,16 @@ pub(super) fn ready_voters_serve(world: &mut World) -> Result<(), Violation> {
     {
         return Ok(());
     }
+
     strike(world, victim);
     let mut trouble = Trouble { writers: [(victim, None), (others[0], None)] };
     (0..FILL_STEPS).try_for_each(|_| trouble.step(world))?;
+
     if let Some(at) = trouble.unserved(world, &others, |_, _| false)? {
         let detail = format!("n{} does not serve because of the fault of n{}", at + 1, victim + 1);
         return Err(Violation { property: Property::Liveness, detail });
     }
+
     let is_unready =
         |world: &World, at: usize| world.hosts[at].server().is_none_or(|it| !it.service.is_ready());
     if trouble.unserved(world, &[victim], is_unready)?.is_some() {
@@ -61,10 +65,12 @@ pub(super) fn ready_voters_serve(world: &mut World) -> Result<(), Violation> {
     if is_unready(world, victim) {
         world.watch.counts.add(Seen::UnreadyVoter);
     }
+
     super::whole::heal(world);
     Ok(())
 }
 
+/// Gives `victim` a full disk, a hung disk, or links that drop large messages in one or both directions.
 fn strike(world: &mut World, victim: usize) {
     let fault = world.prng.below(5);
     world.say(|| format!("=== n{} has the lasting fault {fault}", victim + 1));
@@ -74,14 +80,17 @@ fn strike(world: &mut World, victim: usize) {
         _ => {
             for other in 0..world.hosts.len() {
                 let paths = [((victim, other), fault != 2), ((other, victim), fault != 3)];
-                paths.into_iter().filter(|it| it.1).for_each(|it| world.network.narrow(it.0));
+                let affected = paths.into_iter().filter(|(_, is_affected)| *is_affected);
+                affected.for_each(|(link, _)| world.network.narrow(link));
             }
         }
     }
 }
 
 impl Trouble {
-    /// A client waits for its last write, because writes that wait become one entry, which must fit into a segment.
+    /// Sends the next large write of each client whose previous write has ended, and runs the simulation for `STEP_US`.
+    ///
+    /// A client has only one write in flight, because queued writes are batched into one log entry, which must fit into a log segment.
     fn step(&mut self, world: &mut World) -> Result<(), Violation> {
         for (host, write) in &mut self.writers {
             if write.is_none_or(|call| world.has_ended(call)) {
@@ -92,8 +101,7 @@ impl Trouble {
         world.run_for(STEP_US)
     }
 
-    /// Repeats a write and a read on each host until they succeed. Returns a host on which they do not,
-    /// unless it `is_excused` at some time.
+    /// Retries a write and a read on each of `hosts` until both succeed. Returns a host on which they did not succeed in time. A host for which `is_excused` holds at any check is exempt.
     fn unserved(
         &mut self,
         world: &mut World,
@@ -103,6 +111,7 @@ impl Trouble {
         let servers = world.hosts.iter().filter_map(|host| host.server());
         let call_ms = servers.map(|it| it.service.replica().timing().call_ms()).max();
         let end_us = world.now_us + CALL_TIMEOUTS * 1_000 * call_ms.unwrap_or(0);
+
         let mut open: Vec<(usize, bool, Option<OperationId>)> =
             hosts.iter().flat_map(|at| [(*at, true, None), (*at, false, None)]).collect();
         while !open.is_empty() && world.now_us < end_us {
@@ -115,6 +124,7 @@ impl Trouble {
                     *asked = Some(world.ask(client, call, *at));
                 }
             }
+
             self.step(world)?;
             open.retain(|(at, _, asked)| {
                 let answer = asked.and_then(|id| world.workload.answer_of(id));

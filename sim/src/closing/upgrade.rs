@@ -1,16 +1,16 @@
-//! Checks that an upgrade stays open until it is finished, and that a healthy cluster finishes it.
+//! Checks that a rolling upgrade can be rolled back until it is finalized, and that a healthy cluster can finalize it.
 
 use crate::plan::Fault;
 use crate::violation::{Property, Violation};
 use crate::world::{Rollout, World};
 use mokv::types::{Configuration, Format};
 
-/// The limit for the finish, in µs.
+/// The time within which the upgrade must be finalized, in µs.
 const FINISH_US: u64 = 30_000_000;
-/// The interval at which the request is repeated, in µs.
+/// The interval at which the request to finalize is repeated, in µs.
 const REPEAT_US: u64 = 50_000;
 
-/// Checks each disk, and ends the starts of the previous release.
+/// Checks that the previous release can still open every disk, unless finalizing was already allowed. From then on, servers start only with the new release.
 pub(super) fn end_rollout(world: &mut World) {
     if world.plan.has(Fault::Upgrade) {
         (0..world.hosts.len()).for_each(|at| _ = world.may_go_back(at));
@@ -18,11 +18,12 @@ pub(super) fn end_rollout(world: &mut World) {
     world.rollout = Rollout::Over;
 }
 
-/// Asks any member to finish the upgrade, and waits until all have the latest format.
+/// Asks a random member to finalize the upgrade, and waits until all members use the latest store format.
 pub(super) fn is_finished(world: &mut World) -> Result<(), Violation> {
     if !world.plan.has(Fault::Upgrade) {
         return Ok(());
     }
+
     let members = Vec::from_iter((0..world.hosts.len()).filter(|at| !world.hosts[*at].is_retired));
     let asked = members[world.prng.below(members.len() as u64) as usize];
     let end_us = world.deadline_us(FINISH_US);
@@ -34,7 +35,8 @@ pub(super) fn is_finished(world: &mut World) -> Result<(), Violation> {
         world.finish_upgrade(asked);
         world.run_for(REPEAT_US)?;
     }
-    // A dead member that nothing removes keeps the way back open.
+
+    // A dead member that is never removed legitimately blocks finalization, because it may still run the previous release.
     let running = Vec::from_iter(world.hosts.iter().filter_map(|host| Some(host.server()?.id)));
     let has_dead = |it: &Configuration| it.members.keys().any(|id| !running.contains(id));
     let configuration =
@@ -42,6 +44,7 @@ pub(super) fn is_finished(world: &mut World) -> Result<(), Violation> {
     if world.leader().and_then(configuration).is_some_and(has_dead) {
         return Ok(());
     }
+
     let detail = "a healed cluster does not finish its upgrade".to_owned();
     Err(Violation { property: Property::Liveness, detail })
 }

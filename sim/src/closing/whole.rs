@@ -9,12 +9,14 @@ use mokv::gossip::State;
 use mokv::replica::Unready;
 use mokv::types::{Configuration, NodeId};
 
-/// The limit for a healed cluster to converge, in µs. A rare seed misses a deadline of this phase despite progress:
-/// with a memory limit of 8 KiB and flushes of a second, a follower catches up by about one entry a second.
+/// The time within which a healed cluster must converge, in µs.
+///
+/// A rare seed misses a deadline of the liveness phase although it makes progress: with a memory limit of 8 KiB and disk flushes of one second, a follower catches up by only about one entry per second.
 const AGREE_US: u64 = 90_000_000;
 /// The interval between two checks, in µs.
 const LOOK_US: u64 = 500_000;
 
+/// Removes all network faults, and heals every host.
 pub(super) fn heal(world: &mut World) {
     world.say(|| "=== all are healed".to_owned());
     world.kept_down.clear();
@@ -24,7 +26,7 @@ pub(super) fn heal(world: &mut World) {
     }
 }
 
-/// Waits until all servers agree, and fails after [`AGREE_US`].
+/// Runs the simulation until the cluster has converged. Fails if that takes longer than [`AGREE_US`].
 pub(super) fn agrees(world: &mut World) -> Result<(), Violation> {
     let end_us = world.deadline_us(AGREE_US);
     loop {
@@ -37,12 +39,14 @@ pub(super) fn agrees(world: &mut World) -> Result<(), Violation> {
     }
 }
 
+/// Checks that the cluster has converged: all members serve, have the same state and configuration, and agree on which servers are alive.
 fn agree(world: &World) -> Result<(), Violation> {
     let lacks = |property, detail| Err(Violation { property, detail });
-    // A link that got stuck before the healing ends after it, and its member then sends clients away.
+    // Wait for stuck links to close. A link that got stuck before the healing closes only later, and its member then briefly rejects clients.
     if world.has_stuck_link() {
         return lacks(Property::Liveness, "a link stays stuck".to_owned());
     }
+
     let members = world.hosts.iter().filter(|host| !host.is_retired);
     let mut first = None;
     for host in members.clone() {
@@ -50,14 +54,16 @@ fn agree(world: &World) -> Result<(), Violation> {
         let Some(server) = host.server() else {
             return lacks(Property::Liveness, format!("{name} does not run: {:?}", host.refusal));
         };
+
         let status = server.service.replica().status();
-        // Whether a learner may stay one is checked below.
+        // `NotVoting` is accepted here. A check below decides whether this server may remain a learner.
         if status.unready.is_some_and(|reason| reason != Unready::NotVoting) {
             return lacks(Property::Liveness, format!("{name} does not serve: {status:?}"));
         }
         if host.lied.is_some() || server.is_healing || server.service.replica().is_corrupt() {
             return lacks(Property::Healing, format!("{name} keeps its damage, or an alarm"));
         }
+
         let raft = server.service.replica().raft();
         let state = (
             status.applied,
@@ -71,12 +77,14 @@ fn agree(world: &World) -> Result<(), Violation> {
         if known.2 != state.2 {
             return lacks(Property::StateMachineSafety, format!("the store of {name} differs"));
         }
+
         let is_settled = state.1.voters.contains(&server.id)
             || host.is_non_voter && state.1.roster.holds(server.id)
             || has_to_wait(world, &state.1);
         if !is_settled || state.1.is_joint() {
             return lacks(Property::Liveness, format!("{name} does not become a voter"));
         }
+
         if let Err(what) = knows_who_lives(world, server) {
             return lacks(Property::Membership, format!("{name} lists {what}"));
         }
@@ -84,8 +92,7 @@ fn agree(world: &World) -> Result<(), Violation> {
     Ok(())
 }
 
-/// Returns whether a learner stays a learner: dead voters are never removed, one is gone for good,
-/// and the quorum would depend on the new voter.
+/// Returns whether the leader is right not to promote learners: automatic removal of dead voters is off, at least one voter is permanently gone, and after a promotion the quorum would depend on the new voter.
 fn has_to_wait(world: &World, configuration: &Configuration) -> bool {
     let lives = |id: &&NodeId| world.hosts.iter().any(|host| host.identity == Some(**id));
     let voters = configuration.voters.len();

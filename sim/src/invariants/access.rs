@@ -1,20 +1,17 @@
-//! Nothing is read or written without the right, and no caller with the right is refused.
+//! Checks access control: nothing is read or written without permission, and no caller that has the permission is rejected.
 //!
-//! A member may be behind, so each response has a window of states of the users and roles. The
-//! window ends with the last committed state. The caller must have the right in one of its states.
+//! Each change of the users and roles creates a new *auth version*. A member may lag behind, so each response may be based on any version within a window that ends at the last committed version. The caller must have the permission in at least one version of that window.
 //!
 //! ```text
-//!   response to             the window begins with
-//!   a stale read, a lock    the member's state before the turn that responds
-//!   a linearizable read     that, or the state that was committed when the call arrived
-//!   a watch                 the member's state at its previous response or at the creation of the
-//!                           watch, or the state in which the last event was written
-//!   a write, a refusal      the member's state when the call arrived
+//!   response to             first auth version of the window
+//!   a stale read, a lock    the member's, before the event-loop iteration that responds
+//!   a linearizable read     the same, or the last committed when the call arrived, if later
+//!   a watch                 the member's at its previous response or at the creation of the
+//!                           watch, or the version under which the last event was written
+//!   a write, a rejection    the member's when the call arrived
 //! ```
 //!
-//! The [model](crate::model) decides each write at its position in the log. A command must name the
-//! user who sent it, and that user must have had the permission in its window: the log is no place for a flood of
-//! forbidden writes.
+//! The [model](crate::model) authorizes each write at its position in the log. A logged command must name the user who sent it, and that user must have had the permission within its window. Otherwise, unauthorized clients could flood the log with writes that are only rejected at apply.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,17 +31,18 @@ use mokv::service::{Error, Method, Mode, Request};
 use mokv::store::{AuthError, StoreError, is_read_only};
 use mokv::types::{Command, Entry, UserId};
 
+/// Tracks the open calls and the tokens of one cluster, to check each response against the model's permissions.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Access {
-    /// The version of the member that has its turn, from before the turn.
+    /// The auth version that the currently running member had at the start of its event-loop iteration.
     pub(super) turn_version: usize,
     calls: BTreeMap<RequestId, Open>,
     logins: BTreeMap<String, Login>,
-    /// The passwords that are known to match hashes. This spares most runs of bcrypt.
+    /// Caches the password that matches each hash, which avoids most of the slow bcrypt verifications.
     passwords: BTreeMap<Bytes, String>,
-    /// The calls of writes, by their [marks](mark_of).
+    /// The calls that sent writes, by the [fingerprint](mark_of) of the write, so that a logged command can be traced to its caller.
     writers: BTreeMap<Bytes, Open>,
-    /// The marks of the writes that the model has refused, and not applied since.
+    /// The fingerprints of the writes that the model rejected for lack of permission, and has not applied since.
     refused: BTreeSet<Bytes>,
 }
 
@@ -54,26 +52,26 @@ struct Open {
     method: Method,
     needs: Vec<Need>,
     mark: Option<Bytes>,
-    /// The version of the member when the call arrived.
+    /// The member's auth version when the call arrived.
     opened: usize,
-    /// The first version that its next response may use.
+    /// The oldest auth version on which the next response may be based.
     since: usize,
-    /// True if the member must check the caller in the turn that responds.
+    /// Whether the member must authorize the caller again in the event-loop iteration in which it responds.
     is_checked_last: bool,
-    /// The range of each watch, and the version of the member when it was requested.
+    /// By watch id: the permission that the watch needs, and the member's auth version when the watch was requested.
     watches: BTreeMap<i64, (Need, usize)>,
 }
 
-/// The meaning of a token.
+/// The login for which a token was issued.
 #[derive(Clone, Copy, Debug)]
 struct Login {
     user: UserId,
-    /// The token ends when access control is turned off. `None` if the login overlapped with that.
+    /// The auth version that had enabled access control at the login. The token becomes invalid when access control is disabled. `None` if the version is ambiguous, because access control was disabled and enabled again during the login.
     enabled_by: Option<u64>,
 }
 
 impl Access {
-    /// Notes a call that a member received.
+    /// Records a call that a member has received.
     pub(super) fn opens(
         &mut self,
         id: RequestId,
@@ -84,6 +82,7 @@ impl Access {
         let method = request.method();
         let mark = mark_of(request);
         let opened = self.turn_version;
+
         let is_linearizable = match request {
             Request::Get(get) => !get.stale,
             Request::Range(range) | Request::RangeStream(range) => !range.serializable,
@@ -96,6 +95,7 @@ impl Access {
             || matches!(method, Method::Lock | Method::Campaign)
             || method.row().mode == Mode::Read && method != Method::Watch;
         let since = if is_linearizable { model.versions().len() - 1 } else { opened };
+
         let caller = caller.clone();
         let needs = needs_of(request);
         let watches = BTreeMap::new();
@@ -104,7 +104,7 @@ impl Access {
         self.calls.insert(id, open);
     }
 
-    /// Notes a further message of a client.
+    /// Records another client message on an open stream. Only requests to create a watch matter here.
     pub(super) fn continues(&mut self, id: RequestId, message: &Request) {
         if let (Request::Watch(message), Some(open)) = (message, self.calls.get_mut(&id))
             && let Some(RequestUnion::CreateRequest(it)) = &message.request_union
@@ -114,8 +114,7 @@ impl Access {
         }
     }
 
-    /// Checks a response, with the messages that it completes. `is_whole` is false if it ends within
-    /// a message.
+    /// Checks that the caller is permitted to receive a response. `messages` are the messages that the response completes. `is_whole` is false if the response ends in the middle of a message.
     pub(super) fn responds(
         &mut self,
         (id, request): (RequestId, &Request),
@@ -128,6 +127,7 @@ impl Access {
         if open.is_checked_last {
             open.since = open.since.max(self.turn_version);
         }
+
         let open = &self.calls[&id];
         let since = self.calls[&id].since;
         match (request, messages) {
@@ -149,7 +149,7 @@ impl Access {
                 let needs: Vec<Need> = keys.iter().map(|key| Need::read(key, &[])).collect();
                 self.check(open, &needs, since, model)?;
             }
-            // The right to write its key was needed when the call joined the queue.
+            // Check only the read permission. The permission to write the lock's key was needed earlier, when the call joined the lock's queue.
             (Request::Lock(_) | Request::Campaign(_), _) => {
                 self.check(open, &open.needs[..1], since, model)?;
             }
@@ -166,7 +166,7 @@ impl Access {
         Ok(())
     }
 
-    /// Checks the end of a call: a refusal needs a cause.
+    /// Checks the result of a call. An authorization error must be justified by some auth version in the call's window.
     pub(super) fn ends(
         &mut self,
         id: RequestId,
@@ -182,17 +182,21 @@ impl Access {
         if !error.is_refusal() {
             return Ok(());
         }
+
         let login = self.login_of(&open.caller);
         let is_outdated = error == AuthError::InvalidAuthToken && login.is_some();
         counts.add(if is_outdated { Seen::OutdatedToken } else { Seen::RefusedCall });
+
         let window = &model.versions()[open.opened..];
-        // A write names the user that its member knew, or none while access control was off there.
+        // A write is logged with the user that the member resolved on arrival, or with none if access control was off there. So a later change of that user also justifies a rejection.
         let first = self.user(&open.caller, &window[0]);
         let has_cause = window.iter().any(|rights| {
             rights.enabled_by.is_none()
                 || self.user(&open.caller, rights) != first
                 || !self.permits(&open.caller, &open.needs, rights)
         });
+
+        // This check cannot decide two cases: permissions on the keys of a lease, and tokens whose login is ambiguous.
         let uses_leases = open.needs.iter().any(|need| matches!(need, Need::Lease(_)));
         let is_unsure = match error {
             AuthError::PermissionDenied => uses_leases,
@@ -201,11 +205,12 @@ impl Access {
         if has_cause || is_unsure {
             return Ok(());
         }
+
         let Open { caller, method, needs, .. } = open;
         Err(format!("{method:?} of {caller:?} fails with {error:?}, who always had {needs:?}"))
     }
 
-    /// Checks an entry that the model has applied, except for the commands that it `refused`.
+    /// Checks that each write of a committed entry names its caller's user, and that this user had the permission at some time since the call arrived. `refused` lists the entry's commands that the model rejected.
     pub(super) fn commits(
         &mut self,
         entry: &Entry,
@@ -219,14 +224,17 @@ impl Access {
             let Some(mark) = mark_in(&command) else { continue };
             let user = user_of(&command);
             let Open { caller, needs, opened, .. } = &self.writers[&mark];
+
             let is_caller = |rights: &Rights| self.user(caller, rights) == Some(user);
             if user != UserId::NOBODY && !model.versions().iter().rev().any(is_caller) {
                 return Err(format!("a write of {caller:?} is logged as {command:?}"));
             }
+
             let is_permitted = |rights: &Rights| rights.check(user, needs).is_ok();
             if user != UserId::NOBODY && !model.versions()[*opened..].iter().any(is_permitted) {
                 return Err(format!("a write of {caller:?} is logged without {needs:?}"));
             }
+
             match refused.contains(&command) {
                 true => self.refused.insert(mark),
                 false => self.refused.remove(&mark),
@@ -235,6 +243,7 @@ impl Access {
         Ok(())
     }
 
+    /// Checks that the caller may read the watched range, if `response` creates a watch or carries events.
     fn check_watch(
         &self,
         open: &Open,
@@ -249,6 +258,7 @@ impl Access {
         if response.canceled || !response.created && last.is_none() {
             return Ok(());
         }
+
         let Some((need, requested)) = open.watches.get(&response.watch_id) else { return Ok(()) };
         let at = last.map_or(0, |last| last.mod_revision);
         let written = model.versions().partition_point(|it| it.revision < at).saturating_sub(1);
@@ -259,8 +269,7 @@ impl Access {
         Ok(())
     }
 
-    /// Checks that the caller has rights in a state from version `since` on. Returns whether that
-    /// took permissions.
+    /// Checks that the caller has all of `needs` in some auth version from `since` on. Returns whether that relied on granted permissions, rather than on being root or on access control being off.
     fn check(
         &self,
         Open { caller, method, .. }: &Open,
@@ -280,7 +289,7 @@ impl Access {
         rights.check(self.user(caller, rights).unwrap_or(UserId::NOBODY), needs).is_ok()
     }
 
-    /// Returns the user that a caller is in a state. The user of a token may be gone.
+    /// Returns the user that `caller` authenticates as in the state `rights`. For a token, that user may since have been deleted.
     fn user(&self, caller: &Caller, rights: &Rights) -> Option<UserId> {
         if let Caller::Certificate(name) = caller {
             return rights.users.get(*name).map(|user| user.id);
@@ -294,7 +303,7 @@ impl Access {
         self.logins.get(token).copied()
     }
 
-    /// Checks that a user has this password in a state of the window. No password is used twice.
+    /// Checks that the password of a successful login was valid in some auth version of `window`. The workload never uses a password twice.
     fn log_in(
         &mut self,
         request: &AuthenticateRequest,
@@ -310,6 +319,7 @@ impl Access {
             }
             (self.passwords.get(&user.hash)? == password).then_some((user.id, enabled_by))
         });
+
         let (user, first) =
             logins.next().ok_or_else(|| format!("{name} logs in with the wrong {password}"))?;
         let is_sure = logins.all(|(_, enabled_by)| enabled_by == first);
@@ -317,7 +327,7 @@ impl Access {
     }
 }
 
-/// Returns the rights that a request needs, as far as it shows them.
+/// Returns the permissions that a request needs, as far as they follow from the request alone.
 fn needs_of(request: &Request) -> Vec<Need> {
     match request {
         Request::Get(get) => vec![Need::read(get.key.as_bytes(), &[])],
@@ -344,7 +354,7 @@ fn needs_of(request: &Request) -> Vec<Need> {
     }
 }
 
-/// Returns bytes that only this write and its commands have, if there are any.
+/// Returns a fingerprint that identifies this write both as a request and as a logged command: the unique value of a put, or the marker key of a transaction. Returns `None` if the request has none.
 fn mark_of(request: &Request) -> Option<Bytes> {
     match request {
         Request::Set(set) => mark_of_put(set.key.as_bytes(), &set.value),
@@ -354,6 +364,7 @@ fn mark_of(request: &Request) -> Option<Bytes> {
     }
 }
 
+/// Returns the fingerprint of a logged command. It equals the [`mark_of`] its request.
 fn mark_in(command: &Command) -> Option<Bytes> {
     match command {
         Command::By(_, command) => mark_in(command),

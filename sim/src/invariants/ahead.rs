@@ -1,12 +1,11 @@
-//! A server may apply committed entries before its own disk has them, and a crash may then lose its copies.
-//! That must not show:
+//! Checks that it is harmless for a server to apply committed entries before its own disk has stored them. A crash may lose the server's copies of such entries. These rules keep that from being observable:
 //!
 //! - No snapshot is ahead of the log.
-//! - Changes of the members and of the format are durable before they are applied.
-//! - A clean stop stores all that was applied.
-//! - The revision that a member shows never falls, also across restarts.
+//! - Membership changes and format upgrades are durable before they are applied.
+//! - A clean shutdown stores every entry that was applied.
+//! - The revision that a member reports to clients never decreases, even across restarts.
 //!
-//! Such a crash is no damage either, which `server/damage.rs` and the checks of recovery enforce.
+//! Recovery must also not mistake such a crash for corruption. `server/damage.rs` and the recovery checks enforce that.
 
 use super::Watch;
 use crate::violation::Property;
@@ -19,17 +18,17 @@ impl Watch {
         replica.status().applied > self.records(self.home_of(id)).durability.last_of(id)
     }
 
-    /// Checks that server `id` may give its own snapshot at `index` its name.
+    /// Checks that the log of server `id` is durable up to `index` when the server renames its own snapshot at that index into place.
     pub(crate) fn saves_snapshot(&mut self, id: NodeId, index: Index) {
         self.needs_log(id, index, "saves a snapshot of");
     }
 
-    /// Checks a server that stops cleanly.
+    /// Checks that a server that shuts down cleanly has stored every entry that it applied.
     pub(crate) fn stops<R>(&mut self, id: NodeId, replica: &Replica<R>) {
         self.needs_log(id, replica.status().applied, "stops after applying");
     }
 
-    /// Checks the revision that server `id` would show to a client now.
+    /// Checks that the revision which server `id` would now report to a client is not lower than any it could report before.
     pub(crate) fn shows<R>(&mut self, id: NodeId, replica: &Replica<R>) {
         if !replica.has_caught_up() {
             return;
@@ -44,13 +43,14 @@ impl Watch {
         }
     }
 
-    /// Checks an entry that server `id` applies.
+    /// Checks that a membership change or a format upgrade is durable on server `id` before that server applies it.
     pub(super) fn check_own_copy(&mut self, id: NodeId, entry: &Entry) {
         if entry.kind() == EntryKind::Configuration || entry.upgrade().is_some() {
             self.needs_log(id, entry.index(), "changes its members or format by");
         }
     }
 
+    /// Reports a violation unless the log of server `id` is durable up to `index`. `action` is used in the message.
     fn needs_log(&mut self, id: NodeId, index: Index, action: &str) {
         let durable = self.own.durability.last_of(id);
         if durable < index {

@@ -1,7 +1,6 @@
-//! Each request is answered truthfully: a write with the result that a [model](crate::model) of the
-//! store has for its command, and a read from a store with all that was committed before.
+//! Checks every response against a [model](crate::model) of the store. A write must return the result that the model computed for its command. A linearizable read must be served from a store that has every entry committed before the read arrived.
 //!
-//! This finds false answers that no client would notice, because no other request shows them.
+//! This also finds wrong responses that the linearizability checker would miss, because no other operation contradicts them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,17 +25,17 @@ use mokv::types::{Command, Entry, Index, Revision};
 #[derive(Clone, Debug, Default)]
 pub(super) struct Answers {
     pub(super) model: Model,
-    /// The last entry that any server had applied when a request arrived, and the revision after it.
+    /// For each request: the last index that any server had applied when the request arrived, and the revision at that index.
     asked: BTreeMap<RequestId, (Index, i64)>,
-    /// The writes of single keys, by revision.
+    /// The committed single-key writes of the workload, by revision.
     changes: BTreeMap<Revision, Call>,
-    /// The values that were set. Each is sent once.
+    /// The values of all committed `Set`s. Clients send each value once, so a repeat means that a write was applied twice.
     values: BTreeSet<Value>,
-    /// The revision of the upgrade, which no client sent.
+    /// The revision that the format upgrade consumed. No client operation accounts for it.
     pub(super) upgrade: Option<Revision>,
-    /// The other revisions that no call of the history made: those of leases and locks.
+    /// The other revisions that no operation in the history accounts for, such as those of leases and locks.
     pub(super) unrecorded: Vec<Revision>,
-    /// The results of transactions, by their encoding. Each is sent once.
+    /// The expected result of each committed transaction, keyed by its encoded request. Clients send each transaction once.
     txns: BTreeMap<Vec<u8>, Applied>,
 }
 
@@ -45,14 +44,14 @@ impl Answers {
         Answers { model, ..Answers::default() }
     }
 
-    /// Applies the commands of an entry to the model, when a server is the first to apply it.
+    /// Applies the commands of a newly committed entry to the model. Call it once, when the first server applies the entry. Fails if a write is applied twice.
     pub(super) fn commits(&mut self, entry: &Entry) -> Result<(), String> {
         for command in entry.commands().map_while(Result::ok) {
             let before = self.model.revision();
             let applied = self.model.apply(&command);
             let command = if let Command::By(_, command) = command { *command } else { command };
             match (&command, recorded_write(&command)) {
-                // The member may log it again, with another user.
+                // A command that failed authorization does not count as applied: the member may propose it again with another user.
                 _ if matches!(applied.result, Err(StoreError::Auth(_))) => {}
                 (Command::Txn(request), _) if is_drawn(request) => {
                     if self.txns.insert(request.encode_to_vec(), applied).is_some() {
@@ -73,6 +72,7 @@ impl Answers {
         Ok(())
     }
 
+    /// Records what was committed when `request` arrived.
     pub(super) fn asks(&mut self, request: RequestId, committed: Index) {
         self.asked.insert(request, (committed, self.model.revision()));
     }
@@ -88,7 +88,7 @@ impl Answers {
         }
     }
 
-    /// Checks the result of a call of the history, and returns its answer.
+    /// Checks the result of a workload call against the model, and converts it for the history.
     pub(super) fn answers(
         &mut self,
         id: RequestId,
@@ -106,6 +106,7 @@ impl Answers {
             Err(error) if error.outcome() == Outcome::Unknown => return Ok(Return::Unknown),
             Err(error) => return self.refuses(request, &error),
         };
+
         match (request, result) {
             (Request::Txn(txn), Ok(messages)) => self.txn(txn, Ok(decode_only(&messages)?), floor),
             (Request::Txn(txn), Err(error)) => self.txn(txn, Err(error), floor),
@@ -113,7 +114,7 @@ impl Answers {
                 self.range(call, range, decode_only(&messages)?, floor)
             }
             (Request::RangeStream(range), Ok(messages)) => {
-                // Protobuf merges messages in a row.
+                // Concatenated protobuf messages decode as one merged message.
                 let merged: pb::RangeStreamResponse = decode(&messages.concat().into())?;
                 self.range(call, range, merged.range_response.unwrap_or_default(), floor)
             }
@@ -131,7 +132,7 @@ impl Answers {
         }
     }
 
-    /// Returns the store's error behind a refusal by a quota. If that hides the figures, only its prefix can be checked.
+    /// Converts a quota rejection into the store error that the model expects. If the rejection omits the usage figures, only its prefix can be checked.
     fn quota_error(&self, request: &Request, refusal: QuotaRefusal) -> Result<StoreError, String> {
         let prefix = match refusal {
             QuotaRefusal::Shown(quota) => return Ok(StoreError::PrefixQuotaExceeded(quota.into())),
@@ -149,6 +150,7 @@ impl Answers {
         }
     }
 
+    /// Checks a definite failure: a transaction that was committed must not be reported as failed.
     fn refuses(&self, request: &Request, error: &Error) -> Result<Return, String> {
         match request {
             Request::Txn(txn) if self.txns.contains_key(&txn.encode_to_vec()) => {
@@ -158,7 +160,7 @@ impl Answers {
         }
     }
 
-    /// Checks a range. `floor` is the revision that was committed before it arrived.
+    /// Checks the response to a range read. `floor` is the revision that was committed when the request arrived.
     fn range(
         &self,
         call: Call,
@@ -170,6 +172,7 @@ impl Answers {
         if at < floor && !request.serializable {
             return Err(format!("a range is read at revision {at}; {floor} was committed before"));
         }
+
         let found = response.kvs.first().filter(|_| call != Call::Range);
         let found =
             found.map(|it| (decode_value(&it.value), Revision(it.mod_revision.cast_unsigned())));
@@ -181,6 +184,7 @@ impl Answers {
         Ok(Return::Read(found))
     }
 
+    /// Checks the result of a transaction. A read-only one must match the model at some revision from `floor` on. Any other must match the result that the model computed when it was committed.
     fn txn(
         &mut self,
         request: &TxnRequest,
@@ -191,6 +195,7 @@ impl Answers {
         let written = at.filter(|_| result.as_ref().is_ok_and(has_written));
         let result = result.map(|response| TxnResponse { header: header(0), ..response });
         let fits = |revision: i64| at.is_none_or(|at| at == revision);
+
         if is_read_only(request) {
             let mut revisions = floor..=self.model.revision();
             if !revisions.any(|it| fits(it) && self.model.may_read(request, &result, it)) {
@@ -200,6 +205,7 @@ impl Answers {
             }
             return Ok(Return::Read(None));
         }
+
         let result = result.map(|response| Effect::Txn(Box::new(response)));
         let expected = self.txns.get(&request.encode_to_vec());
         if !expected.is_some_and(|it| it.result == result && fits(it.revision.0.cast_signed())) {
@@ -209,11 +215,12 @@ impl Answers {
     }
 }
 
-/// Decodes the response to a request for one key, or for a list.
+/// Converts the response to a single-key request or a list into a result for the history.
 fn plain_answer(request: &Request, messages: &[Bytes]) -> Result<Return, String> {
     let found = |it: &api::GetResponse| -> (Value, Revision) {
         (decode_value(&it.value), Revision(it.revision))
     };
+
     let (is_written, revision) = match request {
         Request::Get(_) => return Ok(Return::Read(Some(found(&decode_only(messages)?)))),
         Request::List(()) => {
@@ -242,7 +249,7 @@ fn plain_answer(request: &Request, messages: &[Bytes]) -> Result<Return, String>
     Ok(if is_written { Return::Written(Revision(revision)) } else { Return::Read(None) })
 }
 
-/// Returns the call of a command that writes a key of the history.
+/// Returns the workload call that corresponds to `command`, if the command writes a key that the history tracks.
 fn recorded_write(command: &Command) -> Option<Call> {
     match command {
         Command::Set { key, value } | Command::SetBy { key, value, .. } => {
@@ -257,7 +264,7 @@ fn revision_of(header: Option<ResponseHeader>) -> i64 {
     header.unwrap_or_default().revision
 }
 
-/// Returns whether a transaction changed the store: its revision is then that of the change.
+/// Returns whether a transaction changed the store. If so, the revision in its header is the revision of that change.
 fn has_written(response: &TxnResponse) -> bool {
     response.responses.iter().any(|operation| match &operation.response {
         Some(Response::ResponsePut(_)) => true,

@@ -1,4 +1,4 @@
-//! Passes the calls of a server to the checks of answers, access control and locks.
+//! The hooks that a simulated server calls for each client request and response. They feed the checks of responses, access control and locks.
 
 use bytes::Bytes;
 
@@ -13,7 +13,7 @@ use mokv::store::Version;
 use mokv::types::{NodeId, Revision};
 
 impl Watch {
-    /// Notes that server `id` begins a turn. The following checks are those of its cluster.
+    /// Records that server `id` begins an event-loop iteration, and selects its cluster for the checks that follow. Also checks that the server has applied no change of users or roles that the model rejected.
     pub(crate) fn begins_turn<R>(&mut self, id: NodeId, replica: &Replica<R>) {
         self.select(self.home_of(id));
         let version = replica.store().auth().version();
@@ -25,17 +25,17 @@ impl Watch {
         }
     }
 
-    /// Returns the earliest version of the users and roles by which the next response may be decided.
+    /// Returns the oldest version of the users and roles on which the next response may be based.
     pub(crate) fn auth_version(&self) -> usize {
         self.own.access.turn_version
     }
 
-    /// Replaces that version, for a response that was decided in an earlier turn.
+    /// Overrides [`Self::auth_version`], for a response that was authorized in an earlier event-loop iteration.
     pub(crate) fn set_auth_version(&mut self, version: usize) {
         self.own.access.turn_version = version;
     }
 
-    /// Notes that a server received a request.
+    /// Records that a server received a request.
     pub(crate) fn asks<R>(&mut self, id: RequestId, rpc: &Rpc, replica: &Replica<R>) {
         self.own.answers.asks(id, self.own.state_machine.last());
         let has_leader = replica.raft().leadership().1.is_some();
@@ -43,12 +43,12 @@ impl Watch {
         self.own.locks.opens(id, &rpc.request);
     }
 
-    /// Notes that a server received a further message of a call.
+    /// Records that a server received another client message on an open stream.
     pub(crate) fn continues(&mut self, id: RequestId, message: &Request) {
         self.own.access.continues(id, message);
     }
 
-    /// Checks that the caller has the right to a response. See `Access::responds`.
+    /// Checks that the caller is permitted to receive a response. See `Access::responds`.
     pub(crate) fn responds(
         &mut self,
         id: RequestId,
@@ -62,13 +62,13 @@ impl Watch {
         self.hold(Property::Access, checked);
     }
 
-    /// Checks the grant of a lock when its client gets it.
+    /// Records that a client was granted a lock, and checks that no withdrawal has deleted the lock's key.
     pub(crate) fn grants(&mut self, id: RequestId, message: &Bytes) {
         let kept = self.own.locks.grants(id, message, &self.own.answers.model);
         self.hold(Property::Locks, kept);
     }
 
-    /// Checks the locks when server `id` has no withdrawal left to log.
+    /// Records that server `id` has logged the withdrawals of all its cancelled lock calls, and checks that those calls left no key behind.
     pub(crate) fn has_withdrawn(&mut self, id: NodeId) {
         let released = self.own.locks.has_withdrawn(id, &self.own.answers.model, &mut self.counts);
         self.hold(Property::Locks, released);
@@ -81,7 +81,7 @@ impl Watch {
         self.hold(Property::Access, checked);
     }
 
-    /// Checks the versions of a snapshot of server `id`, given its first readable revision and its last one.
+    /// Checks that a snapshot of server `id` has exactly the model's keys at revision `first`, followed by all changes up to revision `last`.
     pub(crate) fn views(
         &mut self,
         id: NodeId,
@@ -98,13 +98,13 @@ impl Watch {
         }
     }
 
-    /// Checks that a replica may serve a linearizable read.
+    /// Checks that `replica` has applied every entry that was committed before the linearizable read `request` arrived.
     pub(crate) fn serves<R>(&mut self, request: RequestId, replica: &Replica<R>) {
         let is_current = self.own.answers.serves(request, replica.status().applied);
         self.hold(Property::Answers, is_current);
     }
 
-    /// Checks the result of a call of the history, and returns its answer.
+    /// Checks the result of a workload call, and converts it for the history.
     pub(crate) fn answers<R>(
         &mut self,
         id: RequestId,

@@ -1,7 +1,6 @@
-//! Only the operator deletes the last copy of acknowledged data, and a restore is never ignored.
+//! Checks that restores and forced recoveries lose no data unintentionally: only the operator deletes the last copy of acknowledged data, and a restore is never ignored.
 //!
-//! A server cannot know what other disks will hold. So it may delete a log only if another folder of its
-//! own disk durably has all committed entries of that log.
+//! A server cannot rely on what other machines will keep. So it may delete a log only if another directory on its own disk durably has all committed entries of that log.
 
 use super::{Point, Records, Seen, Watch, of_copy};
 use crate::disk::{Deletion, Holding};
@@ -10,23 +9,24 @@ use mokv::storage::Identity;
 use mokv::types::{Index, NodeId};
 
 impl Watch {
-    /// Returns the state of a log, unless no server of its cluster has run.
+    /// Returns the point in its cluster's history at which a log on disk ends, or `None` if no server of that cluster has run.
     pub(crate) fn point(&self, Holding { cluster, index, term }: Holding) -> Option<Point> {
         Some(Point { cluster: self.find(cluster).or(self.find(of_copy(cluster)))?, index, term })
     }
 
-    /// Checks a deletion by a program on a machine.
+    /// Checks the deletion of a log or snapshot file on host `at`: another directory on that disk must still have all of its committed entries.
     pub(crate) fn deletes(&mut self, at: usize, Deletion { path, lost, kept }: &Deletion) {
         let Some(lost) = self.point(*lost) else { return };
         let committed = self.committed_in(lost);
         let source = self.source_of(lost.cluster);
         let covers = |kept: Point| match kept.cluster == lost.cluster {
             true => self.committed_in(kept) >= committed,
-            // Restored copies have the same state.
+            // A restored copy that has nothing beyond its initial snapshot is covered by any other copy of the same source.
             false => {
                 committed == Index(1) && source.is_some() && self.source_of(kept.cluster) == source
             }
         };
+
         if committed == Index(0) || kept.iter().filter_map(|it| self.point(*it)).any(covers) {
             return self.counts.add(Seen::DeletedCopy);
         }
@@ -35,8 +35,7 @@ impl Watch {
         self.report(Property::LastCopy, detail);
     }
 
-    /// Checks a member that stops for another cluster. Only one that was forced from its own has its acknowledged
-    /// writes, up to those that the operator has given up.
+    /// Checks that member `id` is fenced only after a forced recovery of its own cluster. Only the cluster that results from such a recovery has the member's acknowledged writes, except those that the operator chose to lose.
     pub(crate) fn is_fenced(&mut self, id: NodeId) {
         self.counts.add(Seen::Superseded);
         if !self.records(self.home_of(id)).id.is_some_and(|it| self.forced.contains(&it)) {
@@ -45,23 +44,23 @@ impl Watch {
         }
     }
 
-    /// Checks a server that starts in a directory with the restore `genesis`.
+    /// Checks that a server that starts in a directory with the restore `genesis` actually uses the restored data.
     pub(crate) fn uses_restore(&mut self, Identity { node, cluster }: Identity, genesis: usize) {
         let mut sources = std::iter::successors(self.source_of(self.home_of(node)), |point| {
             self.source_of(point.cluster)
         });
-        // It may be forced in the same start.
+        // Search the whole chain of sources, because the same start may also run a forced recovery on the restored data.
         if cluster.is_none() || !sources.any(|it| Some(it) == self.geneses[genesis].source) {
             self.report(Property::Restore, format!("{node} starts without its restored data"));
         }
     }
 
-    /// Notes that the directory of server `id` is copied, to be forced on another machine.
+    /// Records that the data directory of server `id` is copied, for a forced recovery on another machine.
     pub(crate) fn copies(&mut self, id: NodeId) {
         self.copied.insert(id, self.records(self.home_of(id)).durability.last_of(id));
     }
 
-    /// Checks that a cluster which was forced from `point` has all entries that server `id` had stored.
+    /// Checks that a forced recovery from `point` keeps all entries that server `id` had stored.
     pub(super) fn check_forced(&mut self, id: NodeId, point: Point) {
         let stored = self.records(point.cluster).durability.last_of(id);
         let stored = self.copied.get(&id).map_or(stored, |copied| stored.min(*copied));
@@ -75,7 +74,7 @@ impl Watch {
         self.geneses[self.records(cluster).genesis].source
     }
 
-    /// Returns the last committed entry of a log.
+    /// Returns the index of the last committed entry in the log that ends at the given point.
     fn committed_in(&self, Point { cluster, index, term }: Point) -> Index {
         let Records { log_matching, state_machine, .. } = self.records(cluster);
         let logged = log_matching.up_to(index, term).into_iter().map(|it| (it.index(), it.term()));

@@ -2,8 +2,7 @@
 //! and an entry is committed only when a majority has it on disk (Raft §5.2, §5.3, figure 2
 //! "updated on stable storage before responding to RPCs").
 //!
-//! The check relies on the completed ops of the disks, not on what servers report. Every recovery
-//! must find all data that was durable. No quorum counts a non-voter.
+//! The check relies on the completed disk operations, not on what servers report. It also requires that every recovery returns all data that was durable. Non-voters never count towards a quorum.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -12,11 +11,11 @@ use mokv::raft::ReadyNumber;
 use mokv::replica::Persist;
 use mokv::types::{Configuration, Entry, HardState, Index, NodeId, SnapshotMeta, Term};
 
-/// The durable state of every server, including lost disks: their copies counted for commits.
+/// The durable state of every server. Lost disks stay included, because their copies counted when entries were committed.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Durability {
     disks: BTreeMap<NodeId, Kept>,
-    /// The recovered state of servers that are still making it durable.
+    /// The state that each restarting server has recovered, but not yet made durable by its repairs.
     found: BTreeMap<NodeId, Kept>,
 }
 
@@ -39,6 +38,7 @@ struct Pending {
 }
 
 impl Durability {
+    /// Records a write that server `id` has submitted to its disk.
     pub(super) fn hands_over(&mut self, id: NodeId, persist: &Persist) {
         let entries = persist.entries.iter().map(|entry| (entry.index(), Stamp::of(entry)));
         let pending = Pending {
@@ -70,12 +70,9 @@ impl Durability {
         kept.entries.clear();
     }
 
-    /// Checks that a follower's log is durable up to `index`, when the follower acknowledges this
-    /// to the leader of `term`. Its log has `entry_term` at that index.
+    /// Checks that a follower's log is durable up to `index` when it acknowledges that index to the leader of `term`. `entry_term` is the term of the follower's entry at `index`, if it is known.
     ///
-    /// The entry may have been replaced by one of a later term. A server that was paused handles
-    /// the entries of two leaders at once and writes only the resulting log. Its answers leave
-    /// after that write, so the result is the same as if both logs had been written.
+    /// The entry may already have been replaced by one of a later term. A server that was paused handles the entries of two leaders at once, and writes only the resulting log. Its responses are sent after that write, so the effect is the same as if both logs had been written.
     pub(super) fn acknowledges(
         &self,
         id: NodeId,
@@ -86,6 +83,7 @@ impl Durability {
         let Some(kept) = self.disks.get(&id) else {
             return Err(format!("{id} acknowledges entry {index} but has written nothing"));
         };
+
         let held = kept.get(index).is_some_and(|stamp| entry_term.is_none_or(|t| stamp.term == t));
         let newest = kept.get(index.min(kept.last()));
         let is_replaced = newest.is_some_and(|stamp| stamp.term > term);
@@ -98,7 +96,7 @@ impl Durability {
         ))
     }
 
-    /// Checks that a server that acknowledges entries in `term` would recover into that term.
+    /// Checks that a server that acknowledges entries in `term` would recover with at least that term after a crash.
     pub(super) fn is_in(&self, id: NodeId, term: Term) -> Result<(), String> {
         let Some(kept) = self.disks.get(&id) else {
             return Err(format!("{id} answers in term {term} but has written nothing"));
@@ -114,7 +112,7 @@ impl Durability {
     pub(super) fn votes(&self, id: NodeId, term: Term, candidate: NodeId) -> Result<(), String> {
         let found = self.disks.get(&id).map_or_default(|kept| kept.hard_state);
         let vote = HardState { term, vote: Some(candidate) };
-        // The candidate rejects a late vote of an older term.
+        // A later term on disk is also fine: the vote is then outdated, and the candidate rejects it.
         if found == vote || found.term > term {
             Ok(())
         } else {
@@ -149,7 +147,7 @@ impl Durability {
         is_majority(configurations, |id| *id != absent && self.holds(*id, index, stamp))
     }
 
-    /// Returns the last durable entry of a server that no write in flight replaces.
+    /// Returns the index of the last durable entry of server `id` that no write in flight will overwrite.
     pub(super) fn last_of(&self, id: NodeId) -> Index {
         let Some(kept) = self.disks.get(&id) else { return Index(0) };
         let replaced =
@@ -162,7 +160,7 @@ impl Durability {
         kept.is_some_and(|kept| index <= kept.base || kept.get(index) == Some(stamp))
     }
 
-    /// Checks that recovery found the durable state. Writes in flight may be present or not.
+    /// Checks that the recovery of server `id` returned everything that was durable. Writes that were in flight may be present or not.
     pub(super) fn recovers(
         &mut self,
         id: NodeId,
@@ -178,8 +176,7 @@ impl Durability {
         result
     }
 
-    /// Notes that the repairs are complete, so the recovered state is durable. Before that, a crash
-    /// may lose the writes that were in flight.
+    /// Records that server `id` has completed its repairs after recovery, so the recovered state is now durable. Until then, another crash may still lose the writes that were in flight.
     pub(super) fn repaired(&mut self, id: NodeId) {
         if let Some(found) = self.found.remove(&id) {
             self.disks.insert(id, found);
@@ -187,7 +184,7 @@ impl Durability {
     }
 }
 
-/// Returns whether the servers that `holds` accepts decide under any of the configurations.
+/// Returns whether the servers for which `holds` is true form a quorum in at least one of `configurations`.
 fn is_majority(configurations: &[Configuration], holds: impl Fn(&NodeId) -> bool) -> bool {
     let majority = |voters: &BTreeSet<NodeId>| {
         voters.is_empty() || voters.iter().filter(|id| holds(id)).count() > voters.len() / 2
@@ -214,6 +211,7 @@ impl Kept {
         self.entries.push_back(stamp);
     }
 
+    /// Checks the state that server `id` recovered against this durable state.
     fn compare(
         &self,
         id: NodeId,
@@ -226,8 +224,8 @@ impl Kept {
         if !known {
             return Err(format!("{id} stored {:?} and recovered {hard_state:?}", self.hard_state));
         }
-        // A snapshot with another history replaces the whole log, and may be durable before the
-        // server is told so (Raft §7).
+
+        // A snapshot that conflicts with the log replaces the whole log (Raft §7), and may be durable before its completion is reported. The old entries after it must then be gone.
         let covered = self.get(snapshot.index);
         if covered.is_some_and(|stamp| stamp.term != snapshot.term) {
             let kept = self.get(snapshot.index.next());
@@ -238,6 +236,7 @@ impl Kept {
                 Some(_) | None => Ok(()),
             };
         }
+
         for index in (self.base.0 + 1..=self.last().0).map(Index) {
             if index <= snapshot.index {
                 continue;

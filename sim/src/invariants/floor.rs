@@ -1,22 +1,20 @@
-//! No server loses its vote only because it is unreachable. A voter that neither asked to leave nor
-//! lost its disk is removed only by the policy for dead members, and only if enough voters remain.
+//! Checks that no voter is removed only because it is unreachable. A voter that neither asked to leave nor lost its disk may be removed only by the automatic removal of dead members, and only if enough voters remain.
 //!
-//! Gossip is only a hint. A policy that removed every member that gossip declares dead would shrink
-//! the quorum until a partition or a rolling restart loses it.
+//! Gossip is only a hint. If every member that gossip declares dead were removed, the set of voters would shrink until a partition or a rolling restart costs the cluster its quorum.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use mokv::types::{Configuration, Index, NodeId};
 
-/// The voters.
+/// Tracks the committed set of voters, to check each removal of a voter.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Floor {
     /// The voters of the last committed configuration, including outgoing ones, and its index.
     voters: BTreeSet<NodeId>,
     index: Index,
-    /// The id of each server's seat. A tool may remove a reservation that a server has just taken.
+    /// Maps each server to its member id in etcd's member list. A removal through the API may name a member id that a server has just claimed, and then permits the removal of that server.
     seats: BTreeMap<NodeId, NodeId>,
-    /// Dead voters may be removed while at least this many remain; `None`: never.
+    /// Dead voters may be removed as long as at least this many voters remain. `None` forbids their removal.
     spares: Option<usize>,
 }
 
@@ -40,6 +38,7 @@ impl Floor {
         if index <= self.index {
             return Ok(());
         }
+
         self.index = index;
         let voters = &configuration.voters | &configuration.outgoing;
         let before = std::mem::replace(&mut self.voters, voters);
@@ -47,6 +46,7 @@ impl Floor {
         self.seats
             .extend(configuration.roster.seats.iter().map(|it| (NodeId(it.node), NodeId(it.id))));
         let may_go = |id| self.seats.get(id).into_iter().chain([id]).any(|it| may_go.contains(it));
+
         let lost = before.iter().find(|id| !configuration.is_voter(**id) && !may_go(*id));
         match lost {
             Some(id) if !is_spared => {

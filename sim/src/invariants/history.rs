@@ -32,7 +32,7 @@ impl Configurations {
         self.logs.entry(id).or_default().retain(|index, _| *index < from);
     }
 
-    /// Appends a configuration of `id`. Fails if its majorities may miss those of the previous one.
+    /// Appends a configuration to the log of `id`. Fails if one of its majorities can be disjoint from a majority of the previous configuration.
     pub(super) fn appends(&mut self, id: NodeId, entry: &Entry) -> Result<(), String> {
         let log = self.logs.entry(id).or_default();
         let next = decode(entry);
@@ -41,7 +41,7 @@ impl Configurations {
         before.map_or(Ok(()), |before| overlap::check(&before, &next))
     }
 
-    /// Checks that the configuration in force is the last one in the log, committed or not.
+    /// Checks that server `id`, which uses the configuration at `index`, uses the last one in its log, committed or not.
     pub(super) fn in_force(&self, id: NodeId, index: Index) -> Result<(), String> {
         let last = self.logs.get(&id).and_then(|log| log.last_key_value());
         match last {
@@ -57,7 +57,7 @@ impl Configurations {
         self.logs.get(&id).map_or(0, |log| log.range(commit.next()..).count())
     }
 
-    /// Returns the different configurations at or after `index` in any log.
+    /// Returns the distinct configurations at or after `index` in any server's log.
     pub(super) fn since(&self, index: Index) -> Vec<Configuration> {
         let mut found: Vec<Configuration> = Vec::new();
         for configuration in self.logs.values().flat_map(|log| log.range(index..)).map(|(_, c)| c) {
@@ -68,7 +68,7 @@ impl Configurations {
         found
     }
 
-    /// Returns `configuration`, and its predecessors and successors in any log.
+    /// Returns `configuration`, and each configuration that directly precedes or follows it in any server's log.
     pub(super) fn around(&self, configuration: &Configuration) -> Vec<Configuration> {
         let mut found = vec![configuration.clone()];
         for log in self.logs.values() {

@@ -1,10 +1,9 @@
-//! A leader steps down once a configuration without it is committed (Raft §6, "Cluster membership
-//! changes"). Until then it leads without counting itself. So does a learner, until its first commit.
+//! Checks that a leader steps down once a configuration in which it is not a voter is committed (Raft §6, "Cluster membership changes"). Until then it leads without counting itself. A learner may also lead as an interim leader, but only while its log has uncommitted entries.
 
 use mokv::raft::Outline;
 use mokv::types::{Configuration, NodeId};
 
-/// Checks a leader against the configuration in force.
+/// Checks that leader `id` is still allowed to lead under `configuration`, its latest one.
 pub(super) fn leads(
     id: NodeId,
     outline: Outline,

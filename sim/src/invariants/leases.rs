@@ -1,13 +1,12 @@
-//! No lease expires early: it lives for its TTL from the sending of its last acknowledged renewal.
+//! Checks that no lease expires early: it must live for its TTL, counted from when the client sent the last renewal that was acknowledged.
 //!
-//! The times are those of the simulation. A member that is behind may acknowledge a renewal after
-//! the expiry, so both orders are checked.
+//! All times are the simulation's true time. A member that lags behind may acknowledge a renewal after another member has applied the expiry, so the check runs on both events.
 
 use std::collections::BTreeMap;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Lifetimes {
-    /// The time until which each lease must live.
+    /// For each lease, the time until which a client may rely on it.
     promised_us: BTreeMap<i64, u64>,
     /// The time when a server first applied the expiry of each lease.
     expired_us: BTreeMap<i64, u64>,

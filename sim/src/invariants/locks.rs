@@ -1,12 +1,11 @@
-//! No lock has a holder all of whose calls were withdrawn, and no withdrawal takes a granted lock.
+//! Checks the cleanup of cancelled lock calls. When a `Lock` or `Campaign` call ends without a grant, its member logs a *withdrawal*, which deletes the call's key from the lock's queue. No key may remain once all of its calls are withdrawn, and no withdrawal may delete the key of a granted lock.
 //!
 //! ```text
-//!   open ──┬─ its client gets the grant ─────────────────────────────────────────> granted
-//!          └─ it ends without ──> leaving ── its member has nothing left to log ──> withdrawn
+//!   open ──┬─ the client gets the grant ───────────────────────────────────────────> granted
+//!          └─ ends without it ──> leaving ── the member has no withdrawal left ────> withdrawn
 //! ```
 //!
-//! A call whose process ends stays open or leaving for ever, so the lease decides. So does a call
-//! from before the format with claims. The check uses the calls and the keys, but not the claims.
+//! If the member's process ends, its calls stay open or leaving for ever, and only the lease removes their keys. The same applies to calls made under a store format without claims. The check uses only the calls and the keys, not the store's record of claims.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,19 +23,19 @@ use mokv::types::NodeId;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Locks {
-    /// The key of each call that is open or leaving.
+    /// The lock key of each call that has been neither granted nor withdrawn.
     calls: BTreeMap<RequestId, Bytes>,
-    /// The leaving calls of each running process.
+    /// For each running server, the calls that ended without a grant and still wait for their withdrawal.
     leaving: BTreeMap<NodeId, Vec<RequestId>>,
-    /// The keys of all calls whose leases may exist, with the leases.
+    /// The lock keys of all calls, each with its lease. A key is dropped when its lease no longer exists.
     keys: BTreeMap<Bytes, i64>,
-    /// Keys and the revisions that created them, for which a client got the lock.
+    /// The lock keys for which a client was granted the lock, each with its create revision.
     granted: BTreeSet<(Bytes, i64)>,
-    /// Those that a withdrawal deleted.
+    /// The lock keys that a withdrawal deleted, each with its create revision.
     deleted: BTreeSet<(Bytes, i64)>,
 }
 
-/// A response of `Lock` or `Campaign`, as far as they are equal.
+/// The part that the responses of `Lock` and `Campaign` have in common.
 #[derive(prost::Message)]
 struct Grant {
     #[prost(message, tag = "1")]
@@ -53,7 +52,7 @@ impl Locks {
         }
     }
 
-    /// Checks a grant that a client gets.
+    /// Records that a client was granted a lock, and checks that no withdrawal has deleted its key.
     pub(super) fn grants(
         &mut self,
         id: RequestId,
@@ -62,13 +61,13 @@ impl Locks {
     ) -> Result<(), String> {
         let key = self.calls.remove(&id).expect("the call is open");
         let at = decode::<Grant>(message)?.header.unwrap_or_default().revision;
-        // The session checks that the key exists.
+        // A missing key is reported by the client session's own check, not here.
         let Some(version) = model.get(&key, at) else { return Ok(()) };
         self.granted.insert(life_of(version));
         self.is_kept(version)
     }
 
-    /// Notes the end of a call on server `member`.
+    /// Records that a call on server `member` has ended. A lock call without a grant now waits for its withdrawal.
     pub(super) fn ends(&mut self, member: NodeId, id: RequestId) {
         if self.calls.contains_key(&id) {
             self.leaving.entry(member).or_default().push(id);
@@ -79,7 +78,7 @@ impl Locks {
         self.leaving.remove(&member);
     }
 
-    /// Notes that server `member` has no withdrawal left to log, and checks all keys if that is news.
+    /// Records that server `member` has no withdrawal left to log. If any of its calls were waiting for that, checks that they left no key behind.
     pub(super) fn has_withdrawn(
         &mut self,
         member: NodeId,
@@ -94,13 +93,14 @@ impl Locks {
         self.check_keys(model)
     }
 
-    /// Checks the keys after an entry, whose withdrawals have `deleted` some.
+    /// Checks the lock keys after an entry was committed. `deleted` lists the keys that the entry's withdrawals deleted.
     pub(super) fn commits(&mut self, deleted: &[KeyValue], model: &Model) -> Result<(), String> {
         self.deleted.extend(deleted.iter().map(life_of));
         deleted.iter().try_for_each(|version| self.is_kept(version))?;
         self.check_keys(model)
     }
 
+    /// Checks that every existing lock key was granted, or belongs to a call that is not withdrawn yet.
     fn check_keys(&mut self, model: &Model) -> Result<(), String> {
         self.keys.retain(|_, lease| model.leases.contains_key(lease));
         for version in self.keys.keys().filter_map(|key| model.get(key, i64::MAX)) {
@@ -124,7 +124,7 @@ impl Locks {
     }
 }
 
-/// Tells a key from earlier and later ones of the same name.
+/// Returns the key and its create revision, which distinguish it from earlier and later keys of the same name.
 fn life_of(version: &KeyValue) -> (Bytes, i64) {
     (version.key.clone(), version.create_revision)
 }

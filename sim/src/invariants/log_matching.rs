@@ -1,7 +1,7 @@
 //! Log matching: two logs with an entry of the same index and term are equal up to this entry (Raft
 //! §5.3, figure 3).
 //!
-//! This holds if index and term determine the entry and the term of its predecessor on all servers.
+//! By induction, it is enough to check that an index and a term determine the same entry, and the same term of the previous entry, on all servers.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ pub(super) struct LogMatching {
 }
 
 impl LogMatching {
-    /// Returns the entries of the log that ends with this one, without those of its first snapshot.
+    /// Returns the log that ends with the entry at `index` and `term`, without the entries in the cluster's initial snapshot.
     pub(super) fn up_to(&self, index: Index, term: Term) -> Vec<&Entry> {
         let entries = std::iter::successors(self.written.get(&(index, term)), |(entry, before)| {
             self.written.get(&(entry.index().prev(), (*before)?))
@@ -25,7 +25,7 @@ impl LogMatching {
         entries
     }
 
-    /// Checks consecutive entries. `before` is the term of the entry before them, if it is known.
+    /// Checks consecutive entries that a server writes against those that any server wrote before. `before` is the term of the preceding entry, if it is known.
     pub(super) fn writes(
         &mut self,
         mut before: Option<Term>,

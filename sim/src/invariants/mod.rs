@@ -1,8 +1,6 @@
-//! Invariants of every run, checked at every step; one property per file.
+//! The safety invariants that the simulator checks after every step of a run, with one property per file.
 //!
-//! The simulator reports the actions of each server to the [`Watch`], which keeps its own records
-//! of writes, leaders and commits. Where it can, the watch checks these records instead of what a
-//! server reports about itself. It keeps them for each cluster (`clusters`).
+//! The simulator reports the actions of each server to the [`Watch`], which keeps its own records of writes, leaders and commits. Where possible, the checks use these records instead of what a server reports about itself. A run can have several clusters, and each has its own records (see `clusters`).
 
 mod access;
 mod ahead;
@@ -63,49 +61,50 @@ pub(super) struct Stamp {
     crc: u32,
 }
 
-/// Checks all invariants. It keeps only the first violation.
+/// Observes all servers of a run and checks all invariants. Only the first violation is kept.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Watch {
     violation: Option<Violation>,
-    /// The name of the only property whose violation ends the run, if there is one.
+    /// If set, only a violation of the property with this name ends the run. Mutation testing uses this.
     pub(super) hunted: Option<String>,
-    /// The first violation that did not end the run.
+    /// The first violation of a property other than `hunted`. It did not end the run.
     pub(super) passed: Option<Violation>,
     pub(super) counts: Counts,
-    /// Emptied machines keep their flags. They found a cluster if they reach no member.
+    /// Whether no operator supervises the servers. Wiped machines then restart with unchanged flags, and may bootstrap a new cluster if they reach no member.
     pub(super) is_unattended: bool,
     /// The clusters whose data the operator has started with `force-new-cluster`.
     pub(super) forced: BTreeSet<ClusterId>,
-    /// The highest revision that was used when each member was first forced.
+    /// For each member on which a forced recovery was started, the highest revision that had been used at its first attempt.
     pub(super) used_before_force: BTreeMap<NodeId, Revision>,
-    /// The wall clocks may be wrong, so they do not order the revisions that they give.
+    /// Whether the wall clocks may be skewed. Revision bumps are derived from them, and then need not increase.
     has_wrong_clocks: bool,
     /// The number of snapshots that servers have installed.
     pub(super) installed: u64,
-    /// Dead voters may be removed while more than this many are left.
+    /// Dead voters may be removed as long as at least this many voters remain. `None` forbids their removal.
     spares: Option<usize>,
-    /// The records of the cluster whose server has its turn, and their number.
+    /// The records of the cluster whose server is currently running, moved out of `clusters`.
     own: Records,
+    /// The index in `clusters` from which `own` was taken.
     selected: usize,
-    /// The records of all clusters. The selected place is empty.
+    /// The records of all clusters. The element at `selected` is only a placeholder for `own`.
     clusters: Vec<Records>,
-    /// The number of the cluster that the clients and the operator use.
+    /// The index of the cluster that the clients and the operator use.
     followed: usize,
-    /// The foundings, restores and forces so far.
+    /// Every bootstrap, restore and forced recovery so far.
     geneses: Vec<Genesis>,
-    /// The last founding or restore that the operator has ordered.
+    /// The index in `geneses` of the last bootstrap or restore that the operator requested.
     ordered: usize,
-    /// Every server that has ever started, and the number of its records.
+    /// Maps every server that has ever started to the index of its cluster in `clusters`.
     homes: BTreeMap<NodeId, usize>,
-    /// Those of them that have had a cluster.
+    /// The servers that have ever belonged to a cluster.
     entered: BTreeSet<NodeId>,
-    /// The servers that have asked to leave, or lost their data.
+    /// The servers whose removal from the voters is legitimate, because they asked to leave or lost their data.
     may_go: BTreeSet<NodeId>,
-    /// The servers that have been non-voters since they began empty.
+    /// The servers that have been configured as non-voters ever since they started with an empty disk.
     non_voters: BTreeSet<NodeId>,
-    /// Clusters that are being created: their first entry and its hard state.
+    /// The servers that are bootstrapping a cluster, each with its initial hard state and first entry.
     founding: BTreeMap<NodeId, (HardState, Entry)>,
-    /// The last durable entry of each server when the operator copied its directory. The original may go on.
+    /// The last durable index of each server at the time the operator copied its directory. The original server may append more entries afterwards.
     copied: BTreeMap<NodeId, Index>,
     /// The data directory of each server.
     directories: BTreeMap<NodeId, Directory>,
@@ -113,18 +112,18 @@ pub(super) struct Watch {
     used: BTreeSet<Directory>,
 }
 
-/// The records of one cluster.
+/// The state of all invariant checks for one cluster.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Records {
-    /// Its id, once a server has entered it.
+    /// The cluster's id, once a server has joined it.
     id: Option<ClusterId>,
-    /// The number of its genesis.
+    /// The index of the [`Genesis`] that created the cluster.
     genesis: usize,
-    /// The revision of its first snapshot, if that has a bump, once a server has loaded it.
+    /// The bumped revision of the cluster's initial snapshot. `None` if there was no bump, or no server has loaded the snapshot yet.
     bumped_to: Option<Revision>,
-    /// The compacted revision of its first snapshot, once a server has loaded that.
+    /// The compacted revision of the cluster's initial snapshot, once a server has loaded it.
     first_compacted: Option<Revision>,
-    /// The number of voters in that snapshot.
+    /// The number of voters in the cluster's initial snapshot.
     first_voters: usize,
     elections: Elections,
     monotonic: Monotonic,
@@ -139,8 +138,9 @@ pub(crate) struct Records {
     lifetimes: Lifetimes,
     removed: Removed,
     seats: Seats,
+    /// The Raft state of each server after its previous step.
     seen: BTreeMap<NodeId, Outline>,
-    /// The last revision that each server could show to its clients.
+    /// The last revision that each server could report to its clients.
     shown: BTreeMap<NodeId, Revision>,
 }
 
@@ -151,7 +151,7 @@ impl Records {
 }
 
 impl Watch {
-    /// Creates a watch. Dead voters may be removed while more than `spares` are left.
+    /// Creates the checker for a run. Dead voters may be removed as long as at least `spares` voters remain.
     pub(super) fn new(spares: Option<usize>, has_wrong_clocks: bool) -> Watch {
         let mut watch = Watch { spares, has_wrong_clocks, ..Watch::default() };
         watch.expect_founding();
@@ -171,14 +171,14 @@ impl Watch {
         first.get_or_insert(Violation { property, detail });
     }
 
-    /// Notes that the repairs of server `id` are durable, and that it begins to send messages.
+    /// Records that server `id` has made its repairs after recovery durable, and begins to send messages.
     pub(super) fn runs(&mut self, id: NodeId) {
         self.founding.remove(&id);
         self.select(self.home_of(id));
         self.own.durability.repaired(id);
     }
 
-    /// Checks server `id` after it has processed its inputs.
+    /// Checks the Raft state of server `id` after it has processed its inputs.
     pub(super) fn stepped<R>(&mut self, id: NodeId, replica: &Replica<R>) {
         let raft = replica.raft();
         let outline = raft.outline();
@@ -186,13 +186,16 @@ impl Watch {
         if before == Some(outline) {
             return;
         }
+
         let monotonic = self.own.monotonic.stepped(id, outline);
         self.hold(Property::Monotonicity, monotonic);
         let in_force = self.own.configurations.in_force(id, outline.configuration_index);
         self.hold(Property::OneChange, in_force);
+
         if outline.role != RoleName::Leader {
             return;
         }
+
         let term = outline.hard_state.term;
         let elected =
             before.is_none_or(|seen| seen.role != RoleName::Leader || seen.hard_state.term != term);
@@ -202,6 +205,7 @@ impl Watch {
             let complete = completeness::leads(&self.own.state_machine, id, term, raft);
             self.hold(Property::LeaderCompleteness, complete);
         }
+
         let votes = leader_votes::leads(id, outline, raft.configuration());
         self.hold(Property::QuorumOverlap, votes);
         let commit = self.own.monotonic.last_commit().max(self.own.state_machine.last());
@@ -209,7 +213,7 @@ impl Watch {
         self.hold(Property::OneChange, one);
     }
 
-    /// Checks a write of server `id` to its log when it is submitted.
+    /// Checks a log write of server `id` when it is submitted to the disk.
     pub(super) fn persists<R>(&mut self, id: NodeId, persist: &Persist, replica: &Replica<R>) {
         let raft = replica.raft();
         if let Some(first) = persist.entries.first() {
@@ -218,6 +222,7 @@ impl Watch {
             self.hold(Property::LogMatching, matching);
             self.own.configurations.truncates(id, first.index());
         }
+
         for entry in persist.entries.iter().filter(|e| e.kind() == EntryKind::Configuration) {
             let leads = raft.outline().role == RoleName::Leader;
             let commit_term = raft.term_at(raft.outline().commit);
@@ -228,22 +233,23 @@ impl Watch {
             let overlaps = self.own.configurations.appends(id, entry);
             self.hold(Property::QuorumOverlap, overlaps);
         }
+
         self.own.durability.hands_over(id, persist);
     }
 
-    /// Notes that the writes of server `id` are durable up to this number.
+    /// Records that the log writes of server `id` are durable up to the `Ready` with this number.
     pub(super) fn persisted(&mut self, id: NodeId, number: ReadyNumber) {
         self.own.durability.persisted(id, number);
     }
 
-    /// Notes that server `id` replaced its log and its store by a snapshot.
+    /// Records that server `id` replaced its log and its store by a snapshot.
     pub(super) fn installs(&mut self, id: NodeId, meta: &SnapshotMeta) {
         self.installed += 1;
         self.own.durability.installs(id, meta.index);
         self.own.configurations.starts(id, meta, &[]);
     }
 
-    /// Checks a message of server `id` to `to`.
+    /// Checks that server `id` sends a vote or acknowledges entries only after they are durable.
     pub(super) fn sends<R>(
         &mut self,
         id: NodeId,
@@ -254,7 +260,7 @@ impl Watch {
         let PeerMessage::Raft(message) = message else { return };
         let kept = match message {
             Message::Appended { match_index, term } => {
-                // The entries of an earlier term may have been replaced since.
+                // An acknowledgement from an earlier term may refer to entries that have since been replaced, so compare the entry's term only for the current term.
                 let is_current = *term == replica.raft().outline().hard_state.term;
                 let held = replica.raft().term_at(*match_index).filter(|_| is_current);
                 let durable = self.own.durability.acknowledges(id, *term, *match_index, held);
@@ -279,23 +285,28 @@ impl Watch {
         let (same, is_first) = self.own.state_machine.applies(id, term, entry);
         self.hold(Property::StateMachineSafety, same);
         self.check_own_copy(id, entry);
+
         if is_first {
             let once = self.own.answers.commits(entry);
             self.hold(Property::Answers, once);
+
             let refused = std::mem::take(&mut self.own.answers.model.refused);
             refused.iter().for_each(|_| self.counts.add(Seen::RefusedCommand));
             let named = self.own.access.commits(entry, &refused, &self.own.answers.model);
             self.hold(Property::Access, named);
+
             self.check_withdrawals();
             for lease in std::mem::take(&mut self.own.answers.model.expired) {
                 let in_time = self.own.lifetimes.expires(lease, now_us);
                 self.hold(Property::Leases, in_time);
             }
-            // A follower that learns of a commit may have a later configuration than its leader used.
+
+            // The follower that applies the entry may have another configuration than the leader used to commit it, so accept the adjacent configurations too.
             let configuration = self.own.configurations.around(replica.raft().configuration());
             let durable = self.own.durability.is_committed(entry.index(), stamp, &configuration);
             self.hold(Property::Durability, durable);
         }
+
         if entry.kind() == EntryKind::Configuration {
             let configuration = Configuration::decode(entry.body())
                 .expect("an entry that was applied passed its checks");
@@ -311,7 +322,7 @@ impl Watch {
         }
     }
 
-    /// Notes the setting `non-voter` of a server that starts.
+    /// Records the `non-voter` setting of a starting server. One that starts empty as a non-voter must never vote. One that already has data may be a voter, and may then be demoted.
     pub(super) fn has_setting(&mut self, id: NodeId, is_non_voter: bool, is_empty: bool) {
         if !is_non_voter {
             self.non_voters.remove(&id);
@@ -323,7 +334,7 @@ impl Watch {
         }
     }
 
-    /// Checks that no non-voter is among the voters, of which `durability` demands a majority for each commit.
+    /// Checks that no non-voter is listed as a voter. Otherwise its disk would count towards the majority in the durability check.
     fn check_non_voters(&mut self, configuration: &Configuration) {
         if let Some(id) = self.non_voters.iter().find(|id| configuration.is_voter(**id)) {
             self.report(Property::Seats, format!("the non-voter {id} counts for the quorum"));
@@ -340,14 +351,13 @@ impl Watch {
         self.hold(Property::Locks, kept);
     }
 
-    /// Checks the hash of the store of server `id` after the entry at `index`.
+    /// Checks that the store of server `id` has the same hash after entry `index` as the store of any other server.
     pub(super) fn reaches(&mut self, id: NodeId, index: Index, hash: StateHash) {
         let same = self.own.state_machine.reaches(id, index, hash);
         self.hold(Property::StateMachineSafety, same);
     }
 
-    /// Checks that a member that server `id` learned of exists and belongs to this cluster, and
-    /// that newer information replaces older.
+    /// Checks a gossip update that server `id` accepted: `member` must exist and belong to this cluster, and the update must not be older than the previous one.
     pub(super) fn hears(&mut self, id: NodeId, member: &Member, has_cluster: bool) {
         if member.id == STRANGER && has_cluster {
             let detail = format!("{id} knows a member of another cluster");
@@ -361,29 +371,28 @@ impl Watch {
         self.hold(Property::Membership, newer);
     }
 
-    /// Returns whether the cluster survives the loss of a disk. Before a majority of the first
-    /// voters has the first entry, only its creator may have it, and nothing was acknowledged.
+    /// Returns whether the cluster has committed an entry, and therefore survives the loss of a disk. Before that, only the server that created the cluster may have the first entry, and no write has been acknowledged.
     pub(super) fn is_founded(&self) -> bool {
         self.entries() > u64::from(self.geneses[self.current().genesis].source.is_some())
     }
 
-    /// Notes that server `id` asked to leave, so it may lose its vote.
+    /// Allows server `id` to be removed from the voters, for example because it asked to leave.
     pub(super) fn may_go(&mut self, id: NodeId) {
         self.may_go.insert(id);
     }
 
-    /// Notes that a tool has asked for the promotion of the member with this id.
+    /// Allows the learner with member id `id` to become a voter, because its promotion was requested through the API.
     pub(super) fn may_promote(&mut self, id: u64) {
         self.select(self.followed);
         self.own.seats.may_promote(id);
     }
 
-    /// Returns whether the removal of server `id` by a tool is committed.
+    /// Returns whether a removal of server `id` through etcd's member API is committed.
     pub(super) fn is_expelled(&self, id: NodeId) -> bool {
         self.records(self.home_of(id)).seats.is_expelled(id)
     }
 
-    /// Notes that server `id` lost its disk, so no leader can have its log any more.
+    /// Records that server `id` lost its disk. The configurations in its log can then no longer take effect.
     pub(super) fn is_gone(&mut self, id: NodeId) {
         self.may_go(id);
         self.select(self.home_of(id));
@@ -395,7 +404,7 @@ impl Watch {
         self.records(self.home_of(id)).state_machine.last().0
     }
 
-    /// Returns whether a majority without server `id` holds an entry after the first `committed` ones.
+    /// Returns whether the cluster has committed more than `committed` entries, and a majority that excludes server `id` has the last one on disk.
     pub(super) fn has_advanced_without(&self, id: NodeId, committed: u64) -> bool {
         let own = self.records(self.home_of(id));
         let last = own.state_machine.last_before(mokv::types::Term(u64::MAX));
@@ -405,19 +414,19 @@ impl Watch {
         })
     }
 
-    /// Notes that a client may rely on a lease until this time.
+    /// Records that a client may rely on `lease` until `until_us`, and checks that it has not expired earlier.
     pub(super) fn promises(&mut self, lease: i64, until_us: u64) {
         self.select(self.followed);
         let in_time = self.own.lifetimes.promises(lease, until_us);
         self.hold(Property::Leases, in_time);
     }
 
-    /// Returns the model, which has all committed commands.
+    /// Returns the model of the store, with all committed commands applied.
     pub(super) fn model(&self) -> &Model {
         &self.current().answers.model
     }
 
-    /// Returns the revisions that neither a call of the history nor the upgrade made.
+    /// Returns the revisions that neither an operation in the history nor the format upgrade accounts for.
     pub(super) fn unrecorded(&self) -> &[Revision] {
         &self.current().answers.unrecorded
     }
@@ -432,11 +441,12 @@ impl Watch {
         self.current().state_machine.last().0
     }
 
-    /// Returns the last committed configuration and all later ones in any log. Any may be in force.
+    /// Returns the configurations that may be in effect on some server: the last committed one, and all later ones in any log.
     pub(super) fn configurations_in_play(&self) -> Vec<Configuration> {
         self.current().configurations_in_play()
     }
 
+    /// Reports a violation of `property` if `result` is an error.
     fn hold(&mut self, property: Property, result: Result<(), String>) {
         if let Err(detail) = result {
             self.report(property, detail);

@@ -7,26 +7,25 @@ use mokv::gossip::{Member, State};
 use mokv::raft::Outline;
 use mokv::types::{Index, NodeId, Term};
 
-/// The commit index, term and vote of each server, and what it knows of the members.
+/// The last observed commit index, term, vote and gossip view of each server.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Monotonic {
     last_commit: Index,
     commits: BTreeMap<NodeId, Index>,
     votes: BTreeMap<NodeId, (Term, Option<NodeId>)>,
-    /// By server and member.
+    /// The incarnation and gossip state of each member, keyed by the observing server and the member.
     members: BTreeMap<(NodeId, NodeId), (u64, State)>,
 }
 
 impl Monotonic {
-    /// Forgets what a restarted server knew. The commit index and the members are not stored.
-    /// A vote may be lost if it was neither durable nor sent, which `durability` checks.
+    /// Resets the records of a restarted server, because its commit index and its gossip view are not stored on disk. Its vote may be lost too, if it was neither durable nor sent; `durability` checks that.
     pub(super) fn restarts(&mut self, id: NodeId) {
         self.commits.remove(&id);
         self.votes.remove(&id);
         self.forgets_members(id);
     }
 
-    /// Forgets the members that `id` knew.
+    /// Resets the recorded gossip view of server `id`.
     pub(super) fn forgets_members(&mut self, id: NodeId) {
         self.members.retain(|(server, _), _| *server != id);
     }
@@ -36,7 +35,7 @@ impl Monotonic {
         self.last_commit
     }
 
-    /// Checks what `id` has learned of a member.
+    /// Checks that the incarnation and state which server `id` now has for `member` are not older than the previous ones.
     pub(super) fn hears(&mut self, id: NodeId, member: &Member) -> Result<(), String> {
         let now = (member.incarnation, member.state);
         match self.members.insert((id, member.id), now) {
@@ -47,6 +46,7 @@ impl Monotonic {
         }
     }
 
+    /// Checks that the commit index and the term of server `id` have not decreased, and that its vote has not changed within a term.
     pub(super) fn stepped(&mut self, id: NodeId, outline: Outline) -> Result<(), String> {
         let commit = self.commits.entry(id).or_default();
         if outline.commit < *commit {
@@ -57,6 +57,7 @@ impl Monotonic {
         }
         *commit = outline.commit;
         self.last_commit = self.last_commit.max(outline.commit);
+
         let now = outline.hard_state;
         let (term, vote) = self.votes.entry(id).or_insert((now.term, now.vote));
         if now.term < *term {
@@ -65,6 +66,7 @@ impl Monotonic {
         if now.term == *term && vote.is_some() && *vote != now.vote {
             return Err(format!("{id} votes for {vote:?} and {:?} in term {term}", now.vote));
         }
+
         *term = now.term;
         *vote = now.vote;
         Ok(())

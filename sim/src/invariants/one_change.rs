@@ -5,7 +5,7 @@
 use super::history::Configurations;
 use mokv::types::{Entry, Index, NodeId, Term};
 
-/// Checks a leader. Entries up to `commit` are committed, which the leader may not know yet.
+/// Checks that the log of leader `id` has at most one uncommitted configuration. `commit` is the highest commit index on any server, which may be ahead of the leader's own.
 pub(super) fn leads(
     configurations: &Configurations,
     id: NodeId,
@@ -19,7 +19,7 @@ pub(super) fn leads(
     }
 }
 
-/// Checks a configuration that a leader appends while its last committed entry is of `commit_term`.
+/// Checks that a leader appends the configuration `entry` only after it has committed an entry of its own term. `commit_term` is the term of its last committed entry.
 pub(super) fn proposes(entry: &Entry, commit_term: Option<Term>) -> Result<(), String> {
     if commit_term.is_none_or(|term| term == entry.term()) {
         Ok(())

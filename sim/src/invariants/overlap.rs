@@ -12,8 +12,10 @@ pub(super) fn check(before: &Configuration, after: &Configuration) -> Result<(),
     if before.voters.is_empty() {
         return Ok(());
     }
+
     let ids: Vec<NodeId> = ids.into_iter().collect();
     assert!(ids.len() < 24, "a run has few servers");
+    // Represent each set of servers as a bit mask, and try every way to split the servers in two.
     let bits = |set: &BTreeSet<NodeId>| {
         let at = |id: &NodeId| ids.binary_search(id).expect("all are listed");
         set.iter().fold(0u32, |bits, id| bits | 1 << at(id))
@@ -25,6 +27,7 @@ pub(super) fn check(before: &Configuration, after: &Configuration) -> Result<(),
             && is_majority(!chosen, new)
             && is_majority(!chosen, new_outgoing)
     };
+
     if (0..1 << ids.len()).any(can_decide_apart) {
         return Err(format!(
             "{:?} with {:?} and {:?} with {:?} have disjoint majorities",
@@ -34,7 +37,7 @@ pub(super) fn check(before: &Configuration, after: &Configuration) -> Result<(),
     Ok(())
 }
 
-/// Returns whether `chosen` has more than half of `voters`; true if `voters` is empty.
+/// Returns whether the bit mask `chosen` contains more than half of the bit mask `voters`; true if `voters` is empty.
 fn is_majority(chosen: u32, voters: u32) -> bool {
     voters == 0 || (chosen & voters).count_ones() > voters.count_ones() / 2
 }

@@ -1,10 +1,10 @@
-//! A removed server never becomes a member again: the others may have forgotten what it stored.
+//! Checks that a removed server never becomes a member again. After the removal, the other members may have discarded their knowledge of what it stored.
 
 use std::collections::BTreeSet;
 
 use mokv::types::{Configuration, NodeId};
 
-/// The members of the last committed configuration, and those of earlier ones.
+/// The members of the last committed configuration, and the servers that were removed from earlier ones.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Removed {
     members: BTreeSet<NodeId>,
@@ -12,7 +12,7 @@ pub(super) struct Removed {
 }
 
 impl Removed {
-    /// Checks the next committed configuration.
+    /// Checks that the next committed configuration contains no server that was removed before.
     pub(super) fn commits(&mut self, configuration: &Configuration) -> Result<(), String> {
         let members: BTreeSet<NodeId> = configuration.members.keys().copied().collect();
         self.removed.extend(self.members.difference(&members));

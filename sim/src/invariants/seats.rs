@@ -1,19 +1,19 @@
-//! The members that a tool manages. A reservation is taken once, a learner votes only after its promotion,
-//! and the server of a removed member stays out until it is added again.
+//! Checks the members that are managed through etcd's member API. A member entry that `MemberAdd` reserved is claimed by only one server. A learner votes only after `MemberPromote`. The server of a removed member cannot rejoin until it is added again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Counts, Seen};
 use mokv::types::{Configuration, NodeId, overlap};
 
-/// The last committed configuration, and what the tool has asked for.
+/// The last committed configuration, and the changes that were requested through etcd's member API.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Seats {
     last: Configuration,
-    /// The node that has taken each member id.
+    /// Maps each member id to the server that claimed it.
     taken: BTreeMap<u64, u64>,
-    /// The member ids that were learners by a tool's request, until it asks for their promotion.
+    /// The ids of the members that were added as learners and have not become voters yet.
     held: BTreeSet<u64>,
+    /// The ids of the members whose promotion was requested.
     promoted: BTreeSet<u64>,
 }
 
@@ -26,7 +26,7 @@ impl Seats {
         self.last.roster.expelled.contains(&node.0)
     }
 
-    /// Checks the next committed configuration.
+    /// Checks the member list of the next committed configuration against the previous one.
     pub(super) fn commits(
         &mut self,
         next: &Configuration,
@@ -54,6 +54,7 @@ impl Seats {
                 counts.add(Seen::PromotedSeat);
             }
         }
+
         if !next.learners.is_disjoint(&last.voters) {
             counts.add(Seen::Demotion);
         }
@@ -64,6 +65,8 @@ impl Seats {
         } else if last.members.is_empty() && next.roster.reservations().next().is_some() {
             counts.add(Seen::AbsentFounder);
         }
+
+        // A new member must not use the URL of a removed one, unless it was added again.
         for (node, member) in
             next.members.iter().filter(|(node, _)| !last.members.contains_key(node))
         {

@@ -1,10 +1,10 @@
-//! Counts the situations that the checks are about. A check that never meets its situation passes.
+//! Coverage counters: how often a run reached each situation that the checks are about. A check passes trivially if its situation never occurs, so the counts show whether it was exercised.
 
 use std::ops::{AddAssign, Index};
 
 macro_rules! situations {
     ($($name:ident $text:literal,)+) => {
-        /// A situation that a check is about.
+        /// A situation whose occurrences the simulator counts, to show that a check was exercised.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum Seen {
             $(#[doc = $text] $name,)+

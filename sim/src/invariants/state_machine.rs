@@ -10,14 +10,14 @@ use mokv::types::{Entry, Index, NodeId, Term};
 /// The entries that any server applied.
 #[derive(Clone, Debug, Default)]
 pub(super) struct StateMachine {
-    /// For each index from 1: the first applied entry, and the term of the server that applied it.
+    /// For each index from 1: the entry that was applied there, and the current term of the first server that applied it.
     applied: Vec<(Stamp, Term)>,
-    /// The hash of the store at some indexes.
+    /// The hash of the store after some of the indexes, as first reported by any server.
     hashes: BTreeMap<Index, StateHash>,
 }
 
 impl StateMachine {
-    /// Creates the record of a cluster whose first entry is a snapshot.
+    /// Creates the checker for a cluster that starts from a snapshot, which takes the place of entry 1.
     pub(super) fn after_snapshot() -> StateMachine {
         let first = (Stamp { term: Term(1), crc: 0 }, Term(0));
         StateMachine { applied: vec![first], ..StateMachine::default() }
@@ -28,7 +28,7 @@ impl StateMachine {
         self.applied.get(at(index)).is_some_and(|(stamp, _)| stamp.term == term)
     }
 
-    /// Checks `entry`, which `id` applies in `term`. Returns whether `id` is the first to do so.
+    /// Checks `entry`, which server `id` applies while in `term`, against the entry that other servers applied at that index. Also returns whether `id` is the first server to apply it.
     pub(super) fn applies(
         &mut self,
         id: NodeId,
@@ -56,7 +56,7 @@ impl StateMachine {
         }
     }
 
-    /// Checks the hash of the store of `id` at `index`.
+    /// Checks that the store of server `id` has the same hash after `index` as any other store had there.
     pub(super) fn reaches(
         &mut self,
         id: NodeId,
@@ -71,7 +71,7 @@ impl StateMachine {
         }
     }
 
-    /// Returns the last entry that a server applied in a term before `term`.
+    /// Returns the last entry that was first applied by a server whose term was below `term`. It was committed before `term` began.
     pub(super) fn last_before(&self, term: Term) -> Option<(Index, Stamp)> {
         let earlier = |(_, (_, by)): &(usize, &(Stamp, Term))| *by < term;
         let (at, (stamp, _)) = self.applied.iter().enumerate().rev().find(earlier)?;

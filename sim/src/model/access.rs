@@ -1,5 +1,4 @@
-//! The model of users, roles and rights, written from `docs/reference/permissions.md`. It keeps
-//! every state.
+//! The reference model of users, roles and permissions, written from `docs/reference/permissions.md`. It keeps the state after every change, so that a response can be checked against any version that a lagging member may have had.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,12 +12,12 @@ use mokv::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, TxnRequest};
 use mokv::store::{AuthError, ROOT};
 use mokv::types::{AuthChange, Command, LeaseCommand, UserId};
 
-/// The users and roles after some changes. The number of changes is the version of the state.
+/// One version of the users and roles. The version number is the number of changes that led to it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Rights {
-    /// The revision of the store when this state began.
+    /// The revision of the store when this version took effect.
     pub(crate) revision: i64,
-    /// The version that turned access control on, while it is on.
+    /// The auth version that enabled access control, or `None` while it is disabled.
     pub(crate) enabled_by: Option<u64>,
     pub(crate) users: BTreeMap<String, User>,
     pub(crate) roles: BTreeMap<String, Vec<Permission>>,
@@ -26,23 +25,23 @@ pub(crate) struct Rights {
 
 #[derive(Clone, Debug)]
 pub(crate) struct User {
-    /// The version that set the password. Commands name their user by it.
+    /// The auth version that last set this user's password. It serves as the user's id in logged commands.
     pub(crate) id: UserId,
     pub(crate) hash: Bytes,
     pub(crate) roles: BTreeSet<String>,
 }
 
-/// All states, by version.
+/// Every state of the users and roles so far, indexed by auth version.
 #[derive(Clone, Debug)]
 pub(super) struct Versions(Vec<Rights>);
 
-/// A right that a request or a command needs.
+/// A permission that a request or a command requires.
 #[derive(Clone, Debug)]
 pub(crate) enum Need {
     Root,
-    /// [`Type::Read`] or [`Type::Write`] for a key, and the end of its range.
+    /// [`Type::Read`] or [`Type::Write`] permission for a key range, given as key and range end.
     Keys(Type, Bytes, Bytes),
-    /// The right to write all keys of a lease. [`Rights::check`] knows no keys, and ignores it.
+    /// Permission to write all keys that are attached to this lease. [`Rights::check`] has no access to the keys, and treats this as granted.
     Lease(i64),
 }
 
@@ -110,7 +109,7 @@ impl Need {
     }
 }
 
-/// Returns the user of a command. The leader's own commands name none.
+/// Returns the user that a command runs as. Commands that the leader issues by itself name no user, and run as the server.
 pub(crate) fn user_of(command: &Command) -> UserId {
     match command {
         Command::By(user, _) | Command::SetBy { user, .. } => *user,
@@ -122,7 +121,7 @@ pub(crate) fn user_of(command: &Command) -> UserId {
 }
 
 impl Rights {
-    /// Checks that a user has all these rights.
+    /// Checks that the user `id` has all the permissions in `needs`.
     pub(crate) fn check(&self, id: UserId, needs: &[Need]) -> Result<(), AuthError> {
         if self.enabled_by.is_none() || id == UserId::SERVER {
             return Ok(());
@@ -139,7 +138,7 @@ impl Rights {
         is_allowed.ok_or(AuthError::PermissionDenied)
     }
 
-    /// Returns whether permissions cover a range. A gap begins at its start, or where one ends.
+    /// Returns whether the permissions of `user` cover the whole range. An uncovered part could only begin at the start of the range or at the end of a permission, so only those keys are tested.
     fn covers(&self, user: &User, usage: Type, key: &Bytes, end: &[u8]) -> bool {
         let all = user.roles.iter().filter_map(|role| self.roles.get(role)).flatten();
         let fitting = all.filter(|it| [usage, Type::Readwrite].contains(&it.perm_type()));
@@ -152,7 +151,7 @@ impl Rights {
         starts.all(|start| fitting.clone().any(|it| is_inside(&start, &it.key, &it.range_end)))
     }
 
-    /// Returns the next state, which has this version, or `None` if the change has no effect.
+    /// Applies `change` as auth version `version`. Returns the new state, or `None` if the change has no effect.
     fn after(mut self, change: &AuthChange, version: u64) -> Option<Rights> {
         let Rights { enabled_by, users, roles, .. } = &mut self;
         let id = UserId(version);
@@ -211,7 +210,7 @@ impl Model {
         self.versions.0.last().expect("there is a first state")
     }
 
-    /// Checks that the user of a command has the rights for it now.
+    /// Checks that the user of `command` currently has the permissions that it requires.
     pub(super) fn check_rights(&self, command: &Command) -> Result<(), AuthError> {
         if self.rights().enabled_by.is_none() {
             return Ok(());

@@ -1,4 +1,4 @@
-//! The model of the claims on the keys of locks.
+//! The reference model of lock claims. A claim records which `Lock` and `Campaign` calls asked for a lock's key, so that the key is deleted only when the last of those calls is withdrawn.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,7 +21,7 @@ impl Claims {
         self.by_key.remove(key);
     }
 
-    /// Ends the claims on the keys that a transaction may put.
+    /// Drops the claims on all keys that `txn` may put, in either branch.
     pub(super) fn yield_to(&mut self, txn: &TxnRequest) {
         for operation in txn.success.iter().chain(&txn.failure) {
             if let Some(Request::RequestPut(put)) = &operation.request {

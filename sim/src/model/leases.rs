@@ -1,4 +1,4 @@
-//! The model of leases. Each one counts its own time down.
+//! The reference model of leases. Each lease has its own remaining time, which the ticks in the log count down.
 
 use bytes::Bytes;
 
@@ -44,6 +44,7 @@ impl Model {
         Ok(Effect::Changed)
     }
 
+    /// Expires the leases that have at most `elapsed_ms` left, in order of expiry, and counts the others down. A lease that was just granted or renewed starts its full TTL only now.
     fn tick(&mut self, elapsed_ms: u64) {
         while let Some((left_ms, id)) =
             self.leases.values().filter_map(|it| Some((it.left_ms?, it.id))).min()
@@ -61,7 +62,9 @@ impl Model {
     fn revoke(&mut self, id: i64) {
         self.leases.remove(&id);
         let keys = self.leased_keys(id, self.revision);
-        self.revision += i64::from(!keys.is_empty());
+        if !keys.is_empty() {
+            self.revision += 1;
+        }
         keys.iter().for_each(|key| self.delete(key));
     }
 }

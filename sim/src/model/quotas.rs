@@ -1,4 +1,4 @@
-//! The model of quotas, written from `docs/reference/limits.md`. It counts all keys for each write.
+//! The reference model of prefix quotas, written from `docs/reference/limits.md`. It recomputes the usage from all keys for each write.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,20 +11,20 @@ use mokv::types::Quota;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Quotas {
     limits: BTreeMap<Bytes, u64>,
-    /// The charge of each key that the present command has put, or deleted by its name.
+    /// The size that each key will count for after the current command: its `charge` if it was put, and 0 if it was deleted as a single key.
     written: BTreeMap<Bytes, u64>,
-    /// The values of the plain puts that did not fit.
+    /// The values of the puts outside of transactions that a quota rejected.
     pub(crate) refused: BTreeSet<Bytes>,
 }
 
 impl Quotas {
-    /// Notes a put, or the delete of a single key.
+    /// Records that the current command puts `key`, or deletes it if `value` is `None`.
     pub(super) fn note(&mut self, key: &Bytes, value: Option<&Bytes>) {
         self.written.insert(key.clone(), value.map_or(0, |value| charge(key, value)));
     }
 }
 
-/// Returns what a key counts for.
+/// Returns the number of bytes that a key and its value count towards a quota.
 pub(crate) fn charge(key: &[u8], value: &[u8]) -> u64 {
     (key.len() + value.len() + 128) as u64
 }
@@ -40,7 +40,7 @@ impl Model {
         Effect::Changed
     }
 
-    /// Checks the noted writes against the keys at a revision, and forgets them.
+    /// Checks that the writes of the current command, applied to the keys at revision `at`, exceed no quota. Clears the recorded writes.
     pub(super) fn check_quotas(&mut self, at: i64) -> Result<(), StoreError> {
         let written = std::mem::take(&mut self.quotas.written);
         for (prefix, &limit_bytes) in self.quotas.limits.iter().rev() {

@@ -1,4 +1,4 @@
-//! Scenarios in which members move, or the peer URLs in etcd's flags are missing or outdated.
+//! Scenarios in which members change their addresses, or the peer URLs in their etcd flags are missing or outdated.
 
 use super::cluster::Cluster;
 use super::healing::{damage_log, heals};
@@ -8,7 +8,7 @@ use crate::plan::Founding;
 use mokv::replica::Caveat;
 use mokv::replica::startup::Remedy;
 
-/// Returns three members, whose next starts get these flags and no seeds.
+/// Returns a cluster of three members. From their next start on, they use the given peer URL flags and have no seeds.
 fn with_flags(founding: Founding, flags: PeerFlags) -> Cluster {
     let mut cluster = Cluster::with_key(3, founding, 0);
     cluster.world.is_fragile = true;
@@ -21,7 +21,7 @@ fn with_flags(founding: Founding, flags: PeerFlags) -> Cluster {
     cluster
 }
 
-/// Checks that these members serve at their real addresses, also after a restart of all.
+/// Checks that the members on `machines` serve and are listed at their actual addresses, even after all of them restart.
 fn keep_addresses(cluster: &mut Cluster, machines: &[usize]) {
     machines.iter().for_each(|at| assert_eq!(cluster.served(*at), SAVED));
     cluster.run_for(3_000);
@@ -39,7 +39,7 @@ fn keep_addresses(cluster: &mut Cluster, machines: &[usize]) {
     }
 }
 
-/// Returns the number of members that a server lists, and of those that have an address.
+/// Returns how many members the server at `at` lists, and how many of those it lists with a client address.
 fn count_addresses(cluster: &Cluster, at: usize) -> [usize; 2] {
     let servers = cluster.replica(at).listed_servers();
     [servers.len(), servers.iter().filter(|server| !server.rpc_addr.is_empty()).count()]
@@ -80,7 +80,7 @@ fn a_migration_and_a_force_keep_the_urls_of_etcd_also_for_a_member_that_missed_t
 fn a_directory_without_flags_dials_no_member_from_another_machine() {
     let mut cluster = with_flags(Founding::Majority, PeerFlags::Missing);
     ALL.into_iter().for_each(|at| cluster.stop(at));
-    // Every other move changes the host name.
+    // Move twice, because only every second move changes the host name.
     (0..2).for_each(|_| cluster.world.hosts[0].move_away());
     cluster.start(0);
     cluster.run_until("it says why", |it| it.replica(0).caveat() == Some(Caveat::Displaced));
@@ -129,8 +129,7 @@ fn moved_members_list_a_lost_voter_without_its_address_until_it_answers() {
     cluster.run_until("all have addresses", |it| count_addresses(it, 0) == [3, 3]);
 }
 
-/// Stops the first two members, and starts the second one's directory on a new machine, which gets the number 3.
-/// After `move_away`, the logged name would still lead to it.
+/// Stops the first two members, and starts a copy of the second one's directory on a new machine, number 3. `move_away` would not do, because the host name in the member's log would still resolve to it.
 fn moved_beside_dead_member(seeds: &[usize]) -> Cluster {
     let mut cluster = with_flags(Founding::Together, PeerFlags::Current);
     [0, 1].into_iter().for_each(|at| cluster.stop(at));

@@ -1,4 +1,4 @@
-//! Scenarios with members that have applied more than they have stored. `invariants/ahead.rs` has the checks.
+//! Scenarios in which members apply committed entries before their own disks have stored them. `invariants/ahead.rs` has the checks.
 
 use super::cluster::Cluster;
 use super::upgrade::{finish_without_waiting, upgraded_with};
@@ -8,7 +8,7 @@ use mokv::proto::etcdserverpb::CompactionRequest;
 use mokv::service::Request;
 use mokv::types::{Format, Index, LogRoom, Revision};
 
-/// The memory for the recent log, which limits the lead over the disk.
+/// The memory for recent log entries. It limits how far a member can apply ahead of its disk.
 const LOG_MEMORY_BYTES: usize = 64 << 10;
 
 fn with_wide_windows(plan: &mut Plan) {
@@ -25,7 +25,7 @@ fn settled(size: usize, change: impl FnOnce(&mut Plan)) -> Cluster {
     cluster.settle()
 }
 
-/// Runs `scenario` with the leader of a new cluster, and with a follower of another.
+/// Runs `scenario` twice, each time on a new cluster: once on the leader, and once on a follower.
 fn in_both_roles(new: impl Fn() -> Cluster, scenario: impl Fn(&mut Cluster, usize)) {
     for leads in [true, false] {
         let mut cluster = new();
@@ -36,12 +36,12 @@ fn in_both_roles(new: impl Fn() -> Cluster, scenario: impl Fn(&mut Cluster, usiz
 }
 
 impl Cluster {
-    /// Hangs the log of a member, and writes key 0 through that member.
+    /// Hangs the log writes of a member, and writes key 0 through it, so that it applies entries that it has not stored. Returns the key's revision.
     fn get_ahead(&mut self, at: usize) -> Revision {
         self.world.hosts[at].log_hung_until_us = u64::MAX;
         self.write(at, 0);
 
-        // The first write is in flight, and may survive a crash.
+        // Write again: the disk is already working on the first write, so that one may survive a crash.
         let revision = self.write(at, 0);
         assert!(self.world.is_ahead(at));
         revision
@@ -60,7 +60,7 @@ impl Cluster {
         machines.iter().for_each(|at| self.start(*at));
     }
 
-    /// Crashes a member that is ahead, and checks that it returns as itself with key 0 at `revision`.
+    /// Crashes a member that has applied ahead of its disk, and checks that it restarts with the same identity and has key 0 at `revision`.
     fn crash_and_find(&mut self, at: usize, revision: Revision) {
         let id = self.id(at);
         let applied = self.applied(at);
@@ -195,7 +195,7 @@ fn what_was_applied_is_stored_even_if_the_disk_turns_out_to_be_full() {
         cluster.world.hosts[full].disk.set_full(true);
         let revision = cluster.get_ahead(full);
 
-        // These need more than the segment that exists.
+        // These writes overflow the current segment, and the full disk has no space for another.
         cluster.world.workload.set_value_bytes(1 << 10);
         for _ in 0..100 {
             cluster.write(leader, 1);

@@ -1,4 +1,4 @@
-//! Scenarios in which a follower catches up: beside a nearly full disk, and after interruptions of its transfer.
+//! Scenarios in which a follower catches up by a snapshot while a disk is nearly full, or while the transfer is interrupted.
 
 use super::cluster::Cluster;
 use crate::rpc::Rpc;
@@ -7,26 +7,26 @@ use mokv::replica::CatchUp;
 use mokv::service::Request;
 use mokv::types::LogRoom;
 
-/// The size of a segment, and of the least log. A KiB stands for half a MiB.
+/// The size of a log segment, and the minimum log size between two snapshots. Sizes are scaled down: 1 KiB here stands for 512 KiB in production.
 const SEGMENT_BYTES: u64 = 64 << 10;
 /// The size of a value. Eight of them fill a segment.
 const VALUE_BYTES: u64 = 7_500;
 const KEYS: u64 = 128;
 const DATA_BYTES: u64 = KEYS * VALUE_BYTES;
-/// The size of a disk by the manual.
+/// The disk size that the manual recommends for this amount of data.
 const MANUAL_BYTES: u64 = 16 * SEGMENT_BYTES + 3 * DATA_BYTES;
 /// The size of a disk that holds little more than two snapshots.
 const TIGHT_BYTES: u64 = 10 * SEGMENT_BYTES + 2 * DATA_BYTES;
 /// The number of concurrent puts.
 const WRITERS: u64 = 2;
 const CHUNK_BYTES: u64 = 4 << 10;
-/// The bytes of a transfer in one round trip, with a full window.
+/// The bytes that a snapshot transfer sends per round trip when its window is full.
 const WINDOW_BYTES: u64 = 32 * CHUNK_BYTES;
 const ROUND_TRIP_MS: u64 = 100;
 const PAUSE_MS: u64 = 2_000;
-/// The longest wait of a put. It is below the pause after a snapshot that found the disk full.
+/// The longest time that a put may wait, in µs. It is shorter than the backoff after a snapshot has failed on a full disk.
 const MAX_WAIT_US: u64 = 400_000;
-/// The time of a slow write of a snapshot. Clients write much of the data in that time.
+/// The duration of each slow write to a snapshot file, in µs. Clients overwrite much of the data in that time.
 const SLOW_WRITE_US: u64 = 50_000;
 
 /// Starts a cluster that keeps no history.
@@ -45,13 +45,13 @@ fn settled(size: usize) -> Cluster {
 }
 
 impl Cluster {
-    /// Gives a machine a disk of this size, and lets its server notice that.
+    /// Sets the capacity of a machine's disk, and runs until its server has noticed.
     fn resize(&mut self, at: usize, capacity_bytes: u64) {
         self.world.hosts[at].disk.set_capacity(capacity_bytes);
         self.run_for(1_000);
     }
 
-    /// Puts `count` values into `keys` keys in turn, through the server at `at`. Calls `between` after every few.
+    /// Sends `count` puts through the server at `at`, round-robin over `keys` keys. Calls `between` after every few puts.
     ///
     /// # Panics
     /// When a put fails.
@@ -75,7 +75,7 @@ impl Cluster {
         self.replica(at).raft().received_bytes()
     }
 
-    /// Writes `keys` keys while a follower is down, and starts it. Returns it once it gets a snapshot.
+    /// Writes `keys` keys while a follower is down, and then starts that follower. Returns its machine once it is receiving a snapshot.
     fn begin_transfer(&mut self, keys: u64, round_trip_ms: u64) -> usize {
         let leader = self.leader();
         let follower = self.followers()[0];
@@ -89,7 +89,7 @@ impl Cluster {
         follower
     }
 
-    /// Overwrites `keys` keys many times. The disk at `at` must never be full, and no put may wait for long.
+    /// Overwrites `keys` keys many times. Checks that the disk at `at` never becomes full, and that no put waits for long.
     fn overwrite_beside(&mut self, at: usize, keys: u64) {
         let mut written_us = self.world.now_us;
         self.load(self.leader(), 5 * KEYS, keys, |cluster| {
@@ -101,7 +101,7 @@ impl Cluster {
         });
     }
 
-    /// Runs until a transfer moves nearly a window in each of several round trips.
+    /// Runs until the snapshot transfer to `follower` sends nearly a full window in each of several round trips.
     fn await_full_rate(&mut self, follower: usize, round_trip_ms: u64, after: &str) {
         const MEASURED_TRIPS: usize = 4;
         const MAX_TRIPS: usize = 30;
@@ -120,8 +120,7 @@ impl Cluster {
     }
 }
 
-/// Overwrites keys while a follower with a hung disk gets a snapshot from a leader with a disk of this size.
-/// The data grows to `keys`.
+/// Overwrites keys while the leader, whose disk has `capacity_bytes`, sends a snapshot to a follower whose disk hangs. The store grows from `first_keys` to `keys` keys.
 fn outlast_stuck_follower(capacity_bytes: u64, first_keys: u64, keys: u64) {
     let mut cluster = settled(3);
     let leader = cluster.leader();
@@ -168,7 +167,7 @@ fn the_log_of_a_restored_server_leaves_room_for_its_snapshots() {
     cluster.overwrite_beside(0, KEYS);
 }
 
-/// Overwrites keys while the server at `at` has a tight disk, on which its snapshots are slow.
+/// Overwrites keys while the server at `at` has a nearly full disk and writes its snapshots slowly.
 fn outrun_snapshots(mut cluster: Cluster, at: usize) {
     cluster.resize(at, TIGHT_BYTES);
     cluster.world.hosts[at].disk.set_snapshot_delay(SLOW_WRITE_US);
@@ -239,11 +238,11 @@ fn no_put_waits_for_a_snapshot_that_cannot_fit() {
     cluster.run_for(1_000);
     let essential_bytes = cluster.replica(0).storage().space().essential_bytes;
     cluster.resize(0, essential_bytes + DATA_BYTES / 8 * 7);
-    // The server relies on an earlier, larger size for some seconds.
+    // Wait, because the server keeps using the earlier, larger disk size for some seconds.
     cluster.run_for(5_000);
     cluster.world.hosts[0].disk.set_snapshot_delay(100 * SLOW_WRITE_US);
 
-    // These puts make a snapshot due, and go on while it is written.
+    // These puts trigger a snapshot, and continue while it is written.
     let began_us = cluster.world.now_us;
     cluster.load(0, KEYS / 8 * 5, KEYS, |_| {});
     assert!(cluster.has_file(0, ".local"), "no snapshot is being written");
@@ -258,7 +257,7 @@ fn a_follower_catches_up_under_writes_with_one_snapshot_from_a_disk_of_the_manua
     let follower = cluster.begin_transfer(KEYS, 0);
     let sent = cluster.replica(leader).status().snapshot_index;
 
-    // The writes of half a transfer make a snapshot due.
+    // Stall the transfer halfway, and write enough to make the leader's next snapshot due.
     cluster.world.hosts[follower].hung_until_us = u64::MAX;
     cluster.load(leader, KEYS / 8 * 5, KEYS, |_| {});
     cluster.world.hosts[follower].hung_until_us = 0;
@@ -282,8 +281,7 @@ fn a_disk_that_is_too_small_for_two_snapshots_takes_values_until_it_is_full() {
     cluster.load(0, keys, keys, |_| {});
 }
 
-/// Interrupts a transfer at its full rate. `interrupt` gets the leader and the follower, and returns the round trip
-/// from then on.
+/// Interrupts a snapshot transfer that runs at its full rate, and checks that it regains that rate. `interrupt` receives the leader and the follower, and returns the new round-trip time in ms.
 fn regain_rate(after: &str, interrupt: impl FnOnce(&mut Cluster, usize, usize) -> u64) {
     let mut cluster = settled(3);
     let leader = cluster.leader();
@@ -336,7 +334,7 @@ fn a_transfer_regains_its_rate_after_a_reset_link() {
 #[test]
 fn a_transfer_regains_its_window_after_the_round_trip_has_grown() {
     regain_rate("a longer round trip", |cluster, _, _| {
-        // In steps, so that the election timeout keeps up.
+        // Raise the round-trip time in steps, so that the adaptive election timeout keeps up.
         for round_trip_ms in [200, 400] {
             cluster.world.network.set_round_trip(1_000 * round_trip_ms);
             cluster.run_for(round_trip_ms);

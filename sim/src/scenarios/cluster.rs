@@ -1,4 +1,4 @@
-//! A cluster without faults, for tests of single scenarios.
+//! The test harness of the scenarios: a simulated cluster without random faults or workload, which a test controls step by step.
 
 use bytes::Bytes;
 
@@ -17,9 +17,9 @@ use mokv::types::{NodeId, Revision};
 pub(super) const DEAD_AFTER_MS: u64 = 40_000;
 /// The interval between two checks of a condition, in ms.
 const LOOK_MS: u64 = 5;
-/// The limit for a condition to hold, in ms.
+/// The simulated time after which waiting for a condition fails, in ms.
 const LIMIT_MS: u64 = 60_000;
-/// The time that suffices to establish a broken link again, in ms.
+/// The time within which a broken link is re-established, in ms.
 const LINK_MS: u64 = 3_000;
 
 /// Returns a trace that prints all events if the variable `SIM_TRACE` is set.
@@ -31,18 +31,18 @@ fn trace() -> Trace {
     }
 }
 
-/// A cluster of machines 0, 1 and so on. Its clients send only the requests of the test.
+/// A simulated cluster whose machines are numbered from 0. Its clients send only the requests that the test makes.
 pub(super) struct Cluster {
     pub(super) world: World,
 }
 
 impl Cluster {
-    /// Starts `size` servers, of which the first may create a cluster alone.
+    /// Starts `size` servers. The first is allowed to bootstrap a cluster on its own.
     pub(super) fn new(size: usize) -> Cluster {
         Cluster::planned(size, |_| {})
     }
 
-    /// Starts `size` servers after `change` to the usual plan.
+    /// Starts `size` servers with the default plan for scenarios, as modified by `change`.
     pub(super) fn planned(size: usize, change: impl FnOnce(&mut Plan)) -> Cluster {
         let mut plan = Plan {
             servers: size,
@@ -88,12 +88,12 @@ impl Cluster {
         self
     }
 
-    /// Returns the replica of a machine whose process runs.
+    /// Returns the replica on machine `at`, whose process must be running.
     pub(super) fn replica(&self, at: usize) -> &Replica<CallId> {
         self.world.hosts[at].server().expect("the server runs").service.replica()
     }
 
-    /// Passes an input to a replica.
+    /// Calls `input` with the replica on machine `at` and its current time in ms, and returns the result.
     pub(super) fn tell<T>(
         &mut self,
         at: usize,
@@ -117,7 +117,7 @@ impl Cluster {
         self.world.hosts[at].server().is_some()
     }
 
-    /// Returns whether a path in the directory of a machine has this text.
+    /// Returns whether any path in the data directory of machine `at` contains `part`.
     pub(super) fn has_file(&self, at: usize, part: &str) -> bool {
         self.world.hosts[at].disk.paths().iter().any(|path| path.contains(part))
     }
@@ -157,7 +157,7 @@ impl Cluster {
         self.world.kill(at);
     }
 
-    /// Stops a follower, and waits until the leader keeps no log for it.
+    /// Stops a follower, and waits until the leader no longer retains log entries for it.
     pub(super) fn abandon(&mut self, at: usize) {
         self.stop(at);
         self.run_for(self.replica(self.leader()).timing().link_ms() + 1_000);
@@ -199,14 +199,14 @@ impl Cluster {
         }
     }
 
-    /// Asks the leader `from` to hand over, and waits until `to` leads.
+    /// Asks the leader `from` to transfer its leadership, and waits until `to` is the leader.
     pub(super) fn transfer(&mut self, from: usize, to: usize) {
         let id = Some(self.id(to));
         self.tell(from, |replica, now_ms| replica.request_transfer(id, now_ms)).expect("it leads");
         self.run_until("the successor leads", |cluster| cluster.world.leader() == Some(to));
     }
 
-    /// Sends a server the message that it was removed, in the name of `from`.
+    /// Sends the server on machine `to` a message, forged to come from `from`, which says that it was removed.
     pub(super) fn notify_removed(&mut self, from: NodeId, to: usize) {
         let mut body = bytes::BytesMut::new();
         PeerMessage::Removed.encode(&mut body);
@@ -225,7 +225,7 @@ impl Cluster {
         self.world.ask(client, call, at)
     }
 
-    /// Runs until a request is answered, and returns the answer.
+    /// Runs until `request` has completed, and returns its result.
     pub(super) fn answer(&mut self, request: OperationId) -> Return {
         self.run_until("the request is answered", |cluster| {
             !cluster.world.workload.is_open(request)
@@ -246,14 +246,14 @@ impl Cluster {
     /// Reads a key through a server, and returns its value.
     ///
     /// # Panics
-    /// When the read is not answered.
+    /// When the read does not succeed.
     pub(super) fn read(&mut self, at: usize, key: u16) -> Option<(Value, Revision)> {
         let request = self.ask(at, Call::Get { key: Key(key) });
         let Return::Read(found) = self.answer(request) else { panic!("it is not read") };
         found
     }
 
-    /// Runs until a scripted call ends, and returns its result.
+    /// Runs until a call that the test has opened ends, and returns its result.
     pub(super) fn finish(&mut self, call: RequestId) -> Result<(), Error> {
         self.world.finish(call).unwrap_or_else(|violation| panic!("{violation}")).map(drop)
     }

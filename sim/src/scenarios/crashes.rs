@@ -1,4 +1,4 @@
-//! Scenarios with a crash after each file operation in turn, in both homes of a member.
+//! Scenarios that are repeated with a crash at every file operation, one at a time. They cover both locations of a member's files: the data directory itself, and etcd's `member` subdirectory.
 
 use super::cluster::Cluster;
 use super::recovery::SAVED;
@@ -11,8 +11,7 @@ fn with_each_crash(size: usize, scenario: impl Fn(&mut Cluster)) {
     with_each_crash_of(Founding::Majority, size, &scenario);
 }
 
-/// Runs `scenario` on new clusters of this size, until machine 0 does all its ops without the crash. The
-/// first crash at each op is a kill after it, and the second a power loss within it.
+/// Runs `scenario` on a new cluster for each crash point on machine 0, until the crash point lies beyond the last file operation. Each operation is tested twice: with a kill after it, and with a power loss during it.
 #[expect(clippy::print_stdout, reason = "a failed test shows which crash it had")]
 fn with_each_crash_of(founding: Founding, size: usize, scenario: impl Fn(&mut Cluster)) {
     let crashes = (0..)
@@ -60,7 +59,7 @@ fn a_restore_is_repeated_or_complete() {
         let backup = cluster.save_and_spoil();
         let restore = cluster.world.order_restore(backup, &[]);
         cluster.world.wipe(0);
-        // A second try is refused if the first has left all files.
+        // Retry the restore after the crash. The retry may be rejected, if the first attempt had already written all files.
         _ = cluster.world.restore(0, &restore) || cluster.world.restore(0, &restore);
         cluster.switch_on(0);
         assert_eq!(cluster.served(0), SAVED);
@@ -73,7 +72,7 @@ fn a_restored_copy_becomes_a_founder() {
         let crash = cluster.world.hosts[0].disk.planned_crash.take();
         let backup = cluster.save_and_spoil();
         let restore = cluster.world.order_restore(backup, &[0, 1]);
-        // One of the copies replaces the other, if they differ.
+        // In half of the runs the two restored copies differ, so that one must replace the other.
         let differs = crash.is_some_and(|crash| crash.is_torn);
         let other = if differs { restore.without_history() } else { restore.clone() };
         cluster.world.restore_as_etcdutl(0, &restore);
@@ -103,7 +102,7 @@ fn a_member_that_missed_the_freeze_takes_its_seat() {
         cluster.freeze(&[1, 2]);
         (1..3).for_each(|at| cluster.switch_on(at));
         cluster.served(1);
-        // Now the founders have no seeds either.
+        // After this restart, the two initial members have no seeds either.
         (1..3).for_each(|at| cluster.restart(at));
         cluster.switch_on(0);
         assert_eq!(cluster.served(0), SAVED);
@@ -126,7 +125,7 @@ fn a_removed_server_returns_under_a_new_id() {
         cluster.world.return_after_removal(0);
         cluster
             .run_until("it is new, or has left", |it| is_new(it) || it.world.hosts[0].is_retired);
-        // After a crash it may learn of its removal once more.
+        // After a crash, the server may be notified of its removal a second time, and exit again.
         if cluster.world.hosts[0].is_retired {
             cluster.world.return_after_removal(0);
         }

@@ -1,8 +1,6 @@
-//! Scenarios in which writes must flow on any disk and over any link, with the limits of production.
+//! Scenarios that check write latency under load, over a wide range of disks and links, with the production flow control limits.
 //!
-//! A seed draws the [`Surroundings`] of three members. Clients then offer a third of what the fastest majority can
-//! carry. Each put must succeed within [`FACTOR`] times its *physical limit*: the time that the round trips, two
-//! flushes and the bytes ahead of it would take if the servers held nothing back.
+//! A seed draws the [`Surroundings`] of three members. Clients then send a third of the load that the fastest majority can sustain. Each put must succeed within [`FACTOR`] times its *physical limit*: the time that the round trips, two flushes and the bytes queued ahead of it would take if the servers added no delay.
 //!
 //! `FLOW_SEEDS=100..200` runs other seeds, and `--nocapture` shows how close each comes to the bound.
 
@@ -18,16 +16,15 @@ use mokv::proto::etcdserverpb::PutRequest;
 use mokv::service::{Error, Request};
 use mokv::storage::SEGMENT_BYTES;
 
-/// The multiple of its physical limit within which a put must be answered. It is also the put's deadline.
+/// A put must complete within this multiple of its physical limit. The same time is sent as the put's deadline.
 const FACTOR: u64 = 3;
-/// A shorter physical limit counts as this one, in ms. The limit passes a burst on value by value, and the members
-/// in batches, so a put just behind a burst still finds its last batches on the links.
+/// The lower bound for the physical limit of a put, in ms. The formula assumes that a burst is forwarded value by value, but members forward it in batches. So a put just behind a burst still has to wait for the burst's last batches.
 const MIN_LIMIT_MS: u64 = 50;
 /// The number of seeds.
 const SEEDS: u64 = 200;
 /// The duration of the load, in ms.
 const LOAD_MS: u64 = 6_000;
-/// The most puts of the load in a second. More small ones would only make the run longer.
+/// The maximum number of puts per second. More small puts would only make the test slower.
 const MAX_RATE: u64 = 300;
 /// The interval at which a second client makes small puts, in ms.
 const QUIET_MS: u64 = 100;
@@ -43,11 +40,11 @@ struct Surroundings {
     third: Third,
     value_bytes: u64,
     called: Called,
-    /// The load of each second arrives at once, and not at random times.
+    /// Whether each second's load arrives as one burst instead of at random times.
     is_bursty: bool,
 }
 
-/// The way in which the member that no client calls differs from the two others.
+/// How the third member, which no client calls, differs from the other two.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Third {
     Equal,
@@ -79,7 +76,7 @@ impl Surroundings {
         }
     }
 
-    /// Gives the members their speeds. The last one is the third.
+    /// Applies these disk and link speeds to the three members.
     fn arrange(&self, cluster: &mut Cluster, [leader, follower, third]: [usize; 3]) {
         let odd = |kind: Third, amount: u64| if self.third == kind { amount } else { 0 };
         for (at, more_ms) in [(leader, 0), (follower, 0), (third, odd(Third::Slow, 300))] {
@@ -112,9 +109,9 @@ impl Surroundings {
         arrivals_ms
     }
 
-    /// Returns the physical limit of a put that crosses `hops` links, and finds `backlog_bytes` on them, its own included.
+    /// Returns the physical limit of a put: its lowest possible latency if it crosses `hops` links on which `backlog_bytes` are queued, including its own value.
     fn limit_ms(&self, hops: u64, backlog_bytes: u64) -> u64 {
-        // A member passes a value on only once it has all of it.
+        // Store and forward: a member passes a value on only after it has received all of it.
         let transfer_ms = (backlog_bytes + (hops - 1) * self.value_bytes) / self.bytes_per_ms;
         (hops * self.round_trip_ms + 2 * self.flush_ms + transfer_ms).max(MIN_LIMIT_MS)
     }
@@ -124,7 +121,7 @@ fn pick<T: Copy>(choices: &[T], prng: &mut Prng) -> T {
     choices[prng.below(choices.len() as u64) as usize]
 }
 
-/// A put that has not ended.
+/// A put that is in flight.
 struct Put {
     call: RequestId,
     began_ms: u64,
@@ -136,7 +133,7 @@ struct Put {
 struct Results {
     answered: usize,
     errors: Vec<Error>,
-    /// The greatest ratio of a put's latency to its physical limit.
+    /// The highest ratio of a put's latency to its physical limit.
     worst_factor: f64,
 }
 
@@ -148,7 +145,7 @@ fn put(cluster: &mut Cluster, at: usize, client: u8, value_bytes: u64, limit_ms:
     cluster.world.open(at, rpc)
 }
 
-/// Returns a cluster in these surroundings, with its leader and the follower that is called.
+/// Starts a cluster in this environment. Also returns its leader, and the follower that clients call.
 fn prepare(seed: u64, surroundings: &Surroundings) -> (Cluster, [usize; 2]) {
     let mut cluster = Cluster::planned(3, |plan| {
         plan.seed = seed;
@@ -162,7 +159,7 @@ fn prepare(seed: u64, surroundings: &Surroundings) -> (Cluster, [usize; 2]) {
     .settle();
     let [leader, follower, third] = [0, 1, 2].map(|step| (cluster.leader() + step) % 3);
 
-    // The members learn their distances by gossip, and see a few small writes, but never the bandwidth.
+    // Warm up: the members measure their round trips by gossip and see a few small writes, but cannot measure the bandwidth yet.
     surroundings.arrange(&mut cluster, [leader, follower, third]);
     cluster.run_for(5_000);
     for at in [leader, follower] {
@@ -172,7 +169,7 @@ fn prepare(seed: u64, surroundings: &Surroundings) -> (Cluster, [usize; 2]) {
     (cluster, [leader, follower])
 }
 
-/// Offers the load of a seed beside a quiet client, until all puts have ended.
+/// Sends the load of a seed, alongside a second client with occasional small puts, and runs until all puts have ended.
 fn offer(seed: u64, surroundings: &Surroundings, prng: &mut Prng) -> Results {
     let (mut cluster, [leader, follower]) = prepare(seed, surroundings);
     let mut arrivals_ms = surroundings.arrivals_ms(prng).into_iter().peekable();
@@ -181,7 +178,7 @@ fn offer(seed: u64, surroundings: &Surroundings, prng: &mut Prng) -> Results {
     let mut backlog_bytes: u64 = 0;
 
     for now_ms in 0.. {
-        // All puts of one moment may be ahead of each of them.
+        // Puts that arrive in the same millisecond may be served in any order, so all of them count towards each one's backlog.
         let due = std::iter::from_fn(|| arrivals_ms.next_if_eq(&now_ms)).count();
         backlog_bytes = backlog_bytes.saturating_sub(surroundings.bytes_per_ms);
         backlog_bytes += due as u64 * surroundings.value_bytes;

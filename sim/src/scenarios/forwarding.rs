@@ -1,4 +1,4 @@
-//! Scenarios with writes that followers pass to the leader.
+//! Scenarios with writes that followers forward to the leader.
 
 use std::assert_matches;
 
@@ -35,8 +35,7 @@ fn a_follower_does_not_fill_the_log_of_slow_disks_with_empty_batches() {
     assert_eq!(last(&cluster) - before, 4, "the write, and three empty batches");
 }
 
-/// Lets the others replace the entry of a committed `write` with a snapshot, and reconnects the server at `at`,
-/// which waits for that entry. The server must not take the write for lost, or it would be applied twice.
+/// Lets the other servers compact the entry of a committed `write` into a snapshot, and then reconnects the server at `at`, which is waiting for that entry. The server must report an unknown outcome. If it treated the write as lost and retried it, the write would be applied twice.
 fn outcome_is_unknown_after_snapshot(mut cluster: Cluster, at: usize, write: OperationId) {
     let leader = cluster.leader();
     assert!(cluster.read(leader, 0).is_some(), "the write is committed");

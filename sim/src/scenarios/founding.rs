@@ -1,4 +1,4 @@
-//! Scenarios with new clusters: their ballots, their first requests, and the servers that must not found one.
+//! Scenarios for bootstrapping a cluster: the Paxos ballots among the initial members, the first requests, and the servers that must not bootstrap.
 
 use super::cluster::Cluster;
 use crate::history::Return;
@@ -29,7 +29,7 @@ fn the_first_write_has_revision_2() {
     }
 }
 
-/// The time in which a server that may create a cluster does so, in µs.
+/// The time within which a server that is allowed to bootstrap a cluster does so, in µs.
 const FOUNDING_US: u64 = 5_000_000;
 
 /// Makes a server leave and quarantine its data. Its machine stays down.
@@ -43,7 +43,7 @@ fn leave(cluster: &mut Cluster, at: usize) {
     cluster.world.return_after_removal(at);
 }
 
-/// Cuts the first machine off, together with an empty server that is its only seed. Silent seeds would stop it anyway.
+/// Partitions machine 0 from the cluster, together with a new empty server that is its only seed. The seed must respond, because an unreachable seed would prevent a bootstrap by itself.
 fn isolate_with_empty_seed(cluster: &mut Cluster) {
     let seed = cluster.world.add_host().expect("there is room for a machine");
     for (at, other) in [(0, seed), (seed, 0)] {
@@ -55,8 +55,7 @@ fn isolate_with_empty_seed(cluster: &mut Cluster) {
     }
 }
 
-/// Restarts the first `count` servers several times, and checks that they stay without a cluster.
-/// The stranger keeps them from founding one at most once.
+/// Restarts the first `count` servers several times, and checks that they never have a cluster. One start is not enough, because a contact from the simulator's foreign member can prevent a bootstrap once.
 fn restart_first(cluster: &mut Cluster, count: usize) -> Result<(), Violation> {
     for _ in 0..3 {
         (0..count).for_each(|at| cluster.stop(at));
@@ -71,7 +70,7 @@ fn restart_first(cluster: &mut Cluster, count: usize) -> Result<(), Violation> {
     Ok(())
 }
 
-/// Removes the marks from the data directories, and expects that the next starts found a cluster.
+/// Deletes the files which record that the first `count` data directories once belonged to a cluster, and checks that the servers then do bootstrap. This proves that those files are what prevents it.
 fn assert_founds_without_marks(mut cluster: Cluster, count: usize) {
     for at in 0..count {
         cluster.stop(at);
@@ -162,14 +161,14 @@ fn servers_that_left_found_no_cluster_with_each_other_or_with_a_new_one() {
     let others = [cluster.add(), cluster.add(), cluster.add()];
     let mut cluster = cluster.settle();
     (0..3).for_each(|at| leave(&mut cluster, at));
-    // The seeds of the three then name only each other.
+    // Retire the other servers, so that the three that left have only each other as seeds.
     for at in others {
         cluster.stop(at);
         cluster.world.hosts[at].is_retired = true;
     }
     assert_eq!(restart_first(&mut cluster, 3), Ok(()));
 
-    // The server with the least id is the one that would create the cluster.
+    // The server with the lowest id is the one that would bootstrap, so make that one a new, empty server.
     let least = (0..3).min_by_key(|at| cluster.id(*at)).expect("there are three");
     let id = (0..3).filter(|at| *at != least).map(|at| cluster.id(at)).min();
     while cluster.has_file(least, "former-member") || Some(cluster.id(least)) > id {
@@ -196,7 +195,7 @@ fn acceptor(cluster: &Cluster, at: usize) -> Acceptor {
     }
 }
 
-/// Runs in short steps until one of the first `count` servers passes `test`, and returns that server.
+/// Runs in short steps until `test` is true for one of the first `count` servers, and returns that server.
 fn first_that(
     cluster: &mut Cluster,
     count: usize,
@@ -238,7 +237,7 @@ fn the_death_of_a_candidate_at_any_step_blocks_no_other_founder() {
             cluster.stop(candidate);
             let mut others = Vec::from_iter((0..3).filter(|at| *at != candidate));
             if founding == Founding::Together && step < 2 {
-                // No other server has its entry. A new one needs three servers, and all seeds.
+                // No other server has accepted the candidate's first entry. A new proposal needs three servers and a response from every seed, so replace the candidate.
                 cluster.world.hosts[candidate].is_retired = true;
                 others.push(cluster.add());
             }
@@ -287,7 +286,7 @@ fn an_absent_founder_takes_its_reservation_at_another_address() {
     until_serving(&mut cluster, &[1, 2]);
     assert_eq!(reservations(&cluster), 1);
 
-    // The second move changes its host name.
+    // Move twice, because only every second move changes the host name.
     (0..2).for_each(|_| cluster.world.hosts[0].move_away());
     cluster.start(0);
     assert_eq!(reservations(&cluster.settle()), 0);
@@ -319,7 +318,7 @@ fn a_promise_keeps_earlier_ballots_out_after_a_restart() {
     assert_eq!([4, 4, 6, 6].map(|round| ask(&mut cluster, round)), [5, 5, 5, 6].map(Some));
 }
 
-/// Stops a cluster of three that has overwritten a key, saves its data, and empties its machines.
+/// Starts a cluster of three, overwrites a key, stops the cluster, takes a backup, and wipes all of its machines.
 fn lost_cluster() -> (Cluster, Backup) {
     let mut cluster = founders(3, Founding::Together).settle();
     let leader = cluster.leader();
@@ -343,7 +342,7 @@ fn a_lone_restored_server_is_ready_and_takes_no_write_until_an_empty_one_votes()
     until_serving(&mut cluster, &[0, 1]);
     assert_eq!(cluster.voters(), [0, 1]);
     assert_eq!(cluster.replica(1).status().snapshot_index, Index(1));
-    // This copy comes too late.
+    // This server starts only after the cluster has formed, and must join it.
     cluster.start(2);
     until_serving(&mut cluster, &[2]);
     assert_eq!(cluster_of(&cluster, 2), cluster_of(&cluster, 0));

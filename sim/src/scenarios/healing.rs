@@ -1,4 +1,4 @@
-//! Scenarios with damaged files and stores.
+//! Scenarios in which a member's files or in-memory store are corrupt, and the member must repair them or heal from its peers.
 
 use std::assert_matches;
 
@@ -13,7 +13,7 @@ use mokv::types::NodeId;
 const FIRST_SEGMENT: FileName = FileName::Segment(SegmentId(1));
 /// An offset in the first block of a segment.
 const FIRST_BLOCK: usize = BLOCK_BYTES + 40;
-/// Several timeouts of a request to heal, and several checks.
+/// A time that covers several timeouts of a request to heal, and several periodic integrity checks, in ms.
 const LONG_MS: u64 = 40_000;
 
 #[test]
@@ -29,7 +29,7 @@ fn a_damaged_leader_heals_under_a_new_id() {
 fn without_a_majority_no_damaged_file_is_changed() {
     for (size, damaged) in [(1, 1), (2, 1), (3, 2), (3, 3)] {
         let mut cluster = written(size);
-        // The leader outlives its followers.
+        // Corrupt the followers first and the leader last.
         let mut hosts = cluster.followers();
         hosts.push(cluster.leader());
         let hosts = &hosts[..damaged];
@@ -93,7 +93,7 @@ fn an_idle_member_repairs_each_kind_of_file() {
     let last = cluster.replica(at).status().last_index;
     for (file, offset) in [
         (FIRST_SEGMENT, FIRST_BLOCK),
-        // The repair has made these two.
+        // The previous repair created these two files.
         (FileName::Snapshot(last), 30),
         (FileName::Segment(SegmentId(2)), 20),
         (FileName::Identity, BLOCK_BYTES + 22),
@@ -116,7 +116,7 @@ fn a_repair_keeps_the_entries_that_no_snapshot_has() {
     let hung = cluster.followers()[0];
     let segment_bytes = cluster.world.plan.segment_bytes;
     cluster.world.hosts[hung].hung_until_us = cluster.world.now_us + LONG_MS * 1_000;
-    // The entry is not committed, so the snapshot must wait for it.
+    // This entry cannot commit while the follower hangs, so the snapshot for the repair must wait for it.
     cluster.set(leader, 1);
     cluster.run_for(500);
     cluster.world.hosts[leader].disk.flip(FIRST_SEGMENT, 20);
@@ -183,14 +183,14 @@ fn a_disputed_store_is_not_copied() {
     let behind = cluster.followers()[0];
     cluster.abandon(behind);
     (0..100).for_each(|_| _ = cluster.write(leader, 0));
-    // No snapshot is due any more.
+    // Wait until no snapshot is due, so that none is taken of the diverged store.
     cluster.run_for(LONG_MS);
     diverge(&mut cluster, leader);
     cluster.run_until("the alarm is raised", |cluster| cluster.replica(leader).is_corrupt());
     cluster.start(behind);
     cluster.run_for(LONG_MS);
     assert!(!cluster.replica(behind).has_caught_up());
-    // The leader's files have the right store.
+    // Only the leader's memory has diverged, so a restart loads the correct store from its files.
     cluster.restart(leader);
     cluster.run_until("it catches up", |cluster| cluster.replica(behind).has_caught_up());
 }
@@ -222,7 +222,7 @@ fn a_learner_that_never_starts_is_removed_once_the_old_member_is_back() {
     assert_eq!(cluster.voters(), [0, 1, 2]);
 }
 
-/// Returns a cluster in which each member has a key.
+/// Returns a cluster in which every member has applied the write of one key.
 fn written(size: usize) -> Cluster {
     let mut cluster = Cluster::settled(size);
     (0..2).for_each(|_| _ = cluster.write(0, 0));
@@ -230,7 +230,7 @@ fn written(size: usize) -> Cluster {
     cluster
 }
 
-/// Restarts a server with a damaged log. Returns its id.
+/// Corrupts the log of a server and restarts it. Returns the id that it had before.
 pub(super) fn damage_log(cluster: &mut Cluster, at: usize) -> NodeId {
     cluster.world.kill(at);
     cluster.world.hosts[at].disk.flip(FIRST_SEGMENT, FIRST_BLOCK);
@@ -239,14 +239,14 @@ pub(super) fn damage_log(cluster: &mut Cluster, at: usize) -> NodeId {
     cluster.id(at)
 }
 
-/// Changes the store of a server outside of the log. Returns its id.
+/// Changes the store of a server without a log entry, so that it diverges from the other members. Returns the server's id.
 fn diverge(cluster: &mut Cluster, at: usize) -> NodeId {
     let Process::Running(server) = &mut cluster.world.hosts[at].process else { panic!("it runs") };
     server.diverge("stray");
     cluster.id(at)
 }
 
-/// Waits until the server with the id `old` was replaced by one that votes and has the key.
+/// Waits until the server at `at` has healed: a new identity has replaced `old` as a voter, and has the key.
 pub(super) fn heals(cluster: &mut Cluster, at: usize, old: NodeId) {
     cluster.run_until("it has healed", |cluster| {
         let is_new = cluster.runs(at) && cluster.id(at) != old;
@@ -273,8 +273,7 @@ fn a_damaged_learner_beside_a_damaged_voter_leaves_a_majority() {
     assert_eq!(crate::closing::close(&mut cluster.world), Ok(()));
 }
 
-/// A server asks to heal under a new id, and draws another if it crashes before it has stored that. The learner with
-/// the first id never runs. A forced removal may give it a vote or not, and two voters with data are left either way.
+/// A corrupt server asks to heal under a new id. If it crashes before it has stored that id, it draws another, so the learner with the first id never runs. A forced removal may promote that learner or not. Either way only two voters have data, and the learner must not be counted as redundancy.
 #[test]
 fn a_learner_that_never_starts_is_no_spare_whether_or_not_it_gets_a_vote() {
     for gets_vote in [true, false] {
@@ -312,7 +311,7 @@ fn a_learner_that_never_starts_is_no_spare_whether_or_not_it_gets_a_vote() {
         cluster.run_for(1_000);
         assert_eq!(configuration(&cluster).is_voter(learner), gets_vote);
 
-        // No cluster survives the loss of one of the two, so the nemesis must spare them.
+        // The cluster would not survive the loss of either remaining voter, so the nemesis must not corrupt their disks.
         cluster.world.note_replaced();
         assert!(!cluster.world.may_damage(leader) && !cluster.world.may_damage(other));
         cluster.stop(other);

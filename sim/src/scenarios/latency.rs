@@ -1,4 +1,4 @@
-//! Scenarios in which calls take as long as the fastest majority, beside slow disks and over distances.
+//! Scenarios which check that the latency of a call depends only on the fastest majority, with slow disks and with long round trips.
 
 use std::assert_matches;
 
@@ -8,7 +8,7 @@ use crate::history::{Call, Key, OperationId, Return};
 use crate::plan::Plan;
 use crate::speeds::Speeds;
 
-/// The time that a call may take beyond its disks and distances, in ms.
+/// The time that a call may take in addition to its disk writes and round trips, in ms.
 const SLACK_MS: u64 = 5;
 
 fn settled(size: usize, change: impl FnOnce(&mut Plan)) -> Cluster {
@@ -44,7 +44,7 @@ impl Cluster {
         self.world.hosts[at].disk.set_plan(plan);
     }
 
-    /// Sends a member a put and a get every 3 ms, and returns the durations of both kinds. All must succeed.
+    /// Sends a put and a get to the member at `at` every 3 ms, and returns the latencies of the puts and of the gets. All must succeed.
     fn time_calls(&mut self, at: usize, duration_ms: u64) -> [Durations; 2] {
         let mut puts = Vec::new();
         let mut gets = Vec::new();
@@ -103,7 +103,7 @@ fn a_stall_of_one_cloud_disk_delays_no_call() {
         let [puts, _] = cluster.time_calls(leader, 100);
         assert!(puts.max() <= 9, "{stalled} stalls: {puts:?}");
 
-        // Under load, the next put would release the entries that were held back.
+        // Repeat on an idle cluster. Under load, the next put would flush any entries that were held back, and hide the delay.
         cluster.run_for(2_000);
         cluster.world.hosts[stalled].hung_until_us = cluster.world.now_us + 60_000;
         for _ in 0..3 {
@@ -120,7 +120,7 @@ fn calls_over_a_distance_do_not_queue() {
         let mut cluster = settled(size, |_| {});
         cluster.world.network.set_round_trip(1_000 * trip_ms);
 
-        // Of three, a follower and the leader confirm a read by themselves.
+        // With three members, a follower and the leader are already a majority, so a read at the follower needs only one round trip.
         let at_follower = (cluster.followers()[0], 2, if size == 3 { 1 } else { 2 });
         for (at, put_trips, get_trips) in [(cluster.leader(), 1, 1), at_follower] {
             let [puts, gets] = cluster.time_calls(at, 1_000);

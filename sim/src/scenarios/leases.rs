@@ -10,10 +10,10 @@ use mokv::service::Request;
 use mokv::store::{AuthError, ROOT};
 
 const MEMBERS: usize = 5;
-/// The clients of the fleet. One of them renews every 5 ms.
+/// The number of clients that keep renewing a lease. They go round-robin, with one renewal every 5 ms.
 const CLIENTS: usize = 200;
 
-/// A stream of renewals, and its member.
+/// A keep-alive stream: the machine of its member, and the id of its call.
 type Stream = (usize, RequestId);
 
 fn renewal() -> Request {
@@ -69,7 +69,7 @@ fn a_fleet_shares_commits_and_a_thread_that_goes_round_five_members_waits_only_a
     assert!(waits <= MEMBERS, "{waits} of its renewals have waited");
 }
 
-/// Turns access control on. Root may renew lease 1, and ann may not, because it has a key.
+/// Returns a cluster with access control enabled, and with lease 1 attached to a key. The user `root` may renew the lease. The user `ann` may not, because she lacks permission for that key.
 fn with_guarded_lease() -> Cluster {
     let mut cluster = Cluster::settled(3);
     let user = |name: &str| {
@@ -95,7 +95,7 @@ fn with_guarded_lease() -> Cluster {
     cluster
 }
 
-/// The result of a renewal says only whether it was permitted, so each follower serves another user.
+/// The result of a renewal reveals only whether it was permitted. So the two followers serve users with different permissions, which makes a mix-up of their results visible.
 #[test]
 fn the_renewals_of_two_followers_in_one_entry_get_their_own_results() {
     let mut cluster = with_guarded_lease();

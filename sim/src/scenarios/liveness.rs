@@ -1,4 +1,4 @@
-//! Scenarios in which a cluster or a member could wait without need: elections, hung leaders, removals and shutdowns.
+//! Liveness scenarios, in which a cluster or a member could get stuck or wait needlessly: elections, hung leaders, removals and shutdowns.
 
 use super::cluster::{Cluster, DEAD_AFTER_MS};
 use crate::plan::Founding;
@@ -8,8 +8,7 @@ use mokv::types::NodeId;
 const GONE: usize = 3;
 
 impl Cluster {
-    /// Returns a cluster with `confirm-moves` and without seeds, and the id of a member that it has removed as
-    /// dead. The others have restarted since, so their gossip does not know that member.
+    /// Returns a cluster with the `confirm-moves` setting and without seeds, and the id of a member that it has removed as dead. The remaining members have restarted since, so their gossip tables no longer list that member.
     fn after_removal() -> (Cluster, NodeId) {
         let mut cluster = Cluster::with_key(GONE + 1, Founding::Majority, 0);
         let id = cluster.id(GONE);
@@ -68,7 +67,7 @@ fn an_overwritten_promotion_blocks_no_election() {
     cluster.run_for(200);
     cluster.stop(second);
 
-    // With a slow disk at a voter, the learner leads for long enough to run its timers.
+    // Hang the disk of a voter, so that the learner stays leader long enough for its timers to fire.
     [first, third].into_iter().for_each(|at| cluster.start(at));
     cluster.step_until(|it| it.world.leader() == Some(learner));
     cluster.world.hosts[third].hung_until_us = cluster.world.now_us + 1_000_000;
@@ -92,7 +91,7 @@ fn a_stalled_leader_gives_way_soon_after_the_other_disks_resume() {
     }
 }
 
-/// Returns a cluster whose leader has the longest election timeout, because it has lost its majority several times.
+/// Returns a cluster whose leader's election timeout has backed off to its maximum, because the leader has lost its majority several times.
 fn after_lost_majorities() -> Cluster {
     let mut cluster = Cluster::settled(3);
     let leader = cluster.leader();
@@ -129,7 +128,7 @@ fn a_leader_with_stretched_timeouts_stays_if_its_disk_is_only_slow() {
     for stall_us in [3_500_000, 2_000_000, 2_000_000] {
         cluster.world.hosts[leader].hung_until_us = cluster.world.now_us + stall_us;
         cluster.write(leader, 0);
-        // The followers commit the write without the leader's disk, so its answer comes before the stall ends.
+        // The followers commit the write without the leader's disk, so the write returns before the stall ends. Wait for the rest of the stall.
         cluster.run_for(stall_us / 1_000 + 100);
     }
     assert_eq!(cluster.replica(leader).status().term, term, "a slow write has deposed the leader");
@@ -138,7 +137,7 @@ fn a_leader_with_stretched_timeouts_stays_if_its_disk_is_only_slow() {
 #[test]
 fn a_removed_member_that_its_former_address_still_reaches_gets_the_notice() {
     let (mut cluster, id) = Cluster::after_removal();
-    // Two moves change its name. The former name still resolves to its machine.
+    // Move twice to change the host name. The former name still resolves to this machine.
     (0..2).for_each(|_| cluster.world.hosts[GONE].move_away());
     cluster.start(GONE);
     cluster.run_until("it gives up its id", |it| it.world.hosts[GONE].identity != Some(id));
@@ -161,7 +160,7 @@ fn members_that_stop_together_do_not_pass_leadership_around() {
         for seed in 0..4 {
             let mut cluster = Cluster::planned(size, |plan| plan.seed = seed).settle();
             cluster.run_for(1_000);
-            // Of equal followers, a leader prefers the greatest id.
+            // Among equal followers, a leader transfers to the one with the highest id. Stop the servers in that order, which is the worst case.
             let mut hosts = cluster.followers();
             hosts.sort_by_key(|at| std::cmp::Reverse(cluster.id(*at)));
             hosts.insert(0, cluster.leader());

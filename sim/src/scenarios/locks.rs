@@ -1,4 +1,4 @@
-//! Scenarios in which candidates for a lock wait or give up.
+//! Scenarios in which clients wait for a lock, or stop waiting for it.
 
 use super::cluster::Cluster;
 use crate::rpc::Rpc;
@@ -33,13 +33,13 @@ fn a_call_with_an_unknown_outcome_leaves_no_lock_behind() {
     let followers = cluster.followers();
     cluster.call(leader, Request::LeaseGrant(LeaseGrantRequest { id: 1, ttl: 600 }));
 
-    // The leader logs the claim, but cannot commit it before the call ends.
+    // Without its followers, the leader appends the lock request to its log, but cannot commit it before the call ends.
     followers.iter().for_each(|at| cluster.stop(*at));
     let lock = Request::Lock(LockRequest { name: "lock".into(), lease: 1 });
     let call = cluster.world.open(leader, Rpc::new(0, lock));
     assert_eq!(cluster.finish(call), Err(Error::OutcomeUnknown));
 
-    // The former leader has the longer log, so it wins the election and commits the claim.
+    // The former leader has the longer log, so it wins the election and commits the lock request after all.
     let before = cluster.world.watch.model().revision();
     cluster.start(followers[0]);
     cluster.run_until("the key is created and deleted", |it| {

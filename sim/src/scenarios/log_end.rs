@@ -1,4 +1,4 @@
-//! Scenarios with damage at the end of the log, and with the mark that reveals it.
+//! Scenarios with corruption at the end of the log. Recovery distinguishes it from a torn write by the end mark, a separate file that records the last durable block.
 
 use super::cluster::Cluster;
 use crate::disk::{Answer, Block};
@@ -14,7 +14,7 @@ fn last_block(cluster: &Cluster, at: usize) -> Block {
     cluster.world.hosts[at].disk.last_durable_block().expect("the log has a block")
 }
 
-/// Damages a block of a stopped server and starts it. Its recovery must find the damage.
+/// Corrupts a log block of a stopped server and starts that server. Its recovery must detect the corruption.
 fn start_damaged(cluster: &mut Cluster, at: usize, block: Block, in_header: bool) {
     cluster.world.hosts[at].disk.flip_block(block, in_header);
     cluster.world.hosts[at].lied = Some(Answer::Detect);
@@ -125,7 +125,7 @@ fn a_write_in_a_new_segment_survives_a_power_loss() {
     // Values have up to this size, so about every third write begins a new segment.
     cluster.world.workload.set_value_bytes(20 << 10);
 
-    // A power loss may keep a rename that is not durable, so one round proves little.
+    // Repeat many times: a rename that was not synced often survives a power loss anyway, so one round would prove little.
     for _ in 0..50 {
         let revision = cluster.write(0, 0);
         cluster.run_until("the write is marked", |cluster| is_marked(cluster, 0));

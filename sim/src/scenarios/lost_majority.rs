@@ -1,4 +1,4 @@
-//! Scenarios for `mokv recover`.
+//! Scenarios for `mokv recover`, which forces a new cluster from a surviving member after the majority is lost.
 
 use super::cluster::Cluster;
 use super::recovery::SAVED;
@@ -11,7 +11,7 @@ use mokv::storage::{BLOCK_BYTES, FileName};
 use mokv::types::Revision;
 
 impl Cluster {
-    /// Returns a cluster with key 0 of which only the first `survivors` run.
+    /// Returns a cluster that has written key 0, and in which only the first `survivors` servers still run.
     fn after_loss(size: usize, survivors: usize) -> Cluster {
         let mut cluster = Cluster::with_key(size, Founding::Together, 0);
         cluster.world.is_fragile = true;
@@ -34,7 +34,7 @@ impl Cluster {
         self.world.hosts[at].outcome.clone().expect("it has restarted")
     }
 
-    /// Returns the snapshots and spares of a machine, in its quarantine or else at the top.
+    /// Returns the snapshots and spare log segments of a machine: those in its quarantine directory if `is_quarantined`, and otherwise those in the data directory itself.
     fn large_files(&self, at: usize, is_quarantined: bool) -> Vec<FileName> {
         let paths = self.world.hosts[at].disk.paths();
         let names = paths.iter().filter_map(|path| match is_quarantined {
@@ -134,7 +134,7 @@ fn a_quarantine_keeps_no_spare_and_the_older_snapshot_only_beside_damage() {
     cluster.served(0);
     assert_eq!(cluster.large_files(0, true), forced[1..]);
 
-    // The header is intact, so only a read of the whole file finds this.
+    // Corrupt the snapshot behind its header, so that only a read of the whole file detects it.
     cluster.world.hosts[2].disk.flip(damaged[1], 2 * BLOCK_BYTES);
     assert!(cluster.world.rejoin(1) && cluster.world.rejoin(2));
     assert_eq!(cluster.large_files(1, true), intact[1..]);

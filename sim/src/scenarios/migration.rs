@@ -1,5 +1,4 @@
-//! Scenarios of the move from etcd in place. No flags name another member, and those of machine 0 let it
-//! found a cluster alone.
+//! Scenarios for the in-place migration from etcd. The migration starts by *freezing* etcd, so that its data no longer changes; a *thaw* lets etcd accept writes again. In these scenarios no server's flags name another member, and the flags of machine 0 would allow it to bootstrap alone.
 
 use super::cluster::Cluster;
 use super::recovery::{ALL, SAVED};
@@ -10,11 +9,11 @@ use mokv::replica::Waiting;
 use mokv::replica::startup::{Files, GUARD, GUARD_TEXT, Home, Remedy, guard};
 use mokv::types::Revision;
 
-/// The revision of key 0 after a thaw.
+/// The revision of key 0 after etcd has been unfrozen and has written the key again.
 const LATER: Option<Revision> = Some(Revision(3));
 
 impl Cluster {
-    /// Replaces the members by an etcd that is frozen on `quorum`. Also returns its data after a thaw.
+    /// Replaces the members by a simulated etcd cluster, whose members in `quorum` are frozen for the migration. Also returns the later data that etcd has if it is unfrozen and written to.
     pub(super) fn freeze(&mut self, quorum: &[usize]) -> (Etcd, Backup) {
         self.world.is_fragile = true;
         self.world.watch.is_unattended = true;
@@ -25,7 +24,7 @@ impl Cluster {
         (etcd, later)
     }
 
-    /// Checks that a frozen copy still counts only itself, after a founder's longest wait.
+    /// Checks that the server at `at` still waits for a second member with frozen etcd data, even after the longest wait of a bootstrap.
     fn stays_alone(&mut self, at: usize) {
         self.run_for(15_000);
         let waiting = self.replica(at).waiting();

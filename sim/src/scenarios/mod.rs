@@ -1,4 +1,4 @@
-//! Scenarios with whole clusters: requests, leadership, membership, full disks, snapshots.
+//! Scripted scenarios: tests that drive a simulated cluster into situations that random faults rarely reach. The invariants are checked as in any other run. This file has the basic ones for requests, leadership, membership and full disks.
 
 mod addresses;
 mod ahead;
@@ -50,7 +50,7 @@ use mokv::types::Revision;
 
 /// The factor by which the operations of a slow disk take longer.
 const SLOW_DISK: u64 = 100;
-/// The number of small entries that a leader proposes before one is committed.
+/// The number of small uncommitted entries after which a leader queues new writes instead of proposing them.
 const MAX_PROPOSED: usize = 2;
 
 #[test]
@@ -75,10 +75,10 @@ fn an_answer_to_a_batch_of_an_earlier_process_is_ignored() {
     let leader = cluster.leader();
     let other = cluster.followers()[0];
     let follower = cluster.followers()[1];
-    // The other follower stores nothing in this time, so nothing is committed without this one.
+    // Make the other follower so slow that it stores nothing during the test. Every commit then needs `follower`.
     cluster.world.hosts[other].disk.set_slow(1_000 * SLOW_DISK);
     cluster.world.hosts[follower].disk.set_slow(SLOW_DISK);
-    // While these writes are not committed, the batch of the follower waits in the leader's queue.
+    // Use up the leader's limit of uncommitted entries, so that the follower's forwarded batch waits in the leader's queue.
     for _ in 0..MAX_PROPOSED {
         cluster.set(leader, 0);
         cluster.run_for(2);
@@ -150,7 +150,7 @@ fn a_new_server_joins_as_a_learner_and_becomes_a_voter() {
 
 #[test]
 fn gossip_follows_a_member_to_its_new_address() {
-    // Under this seed, the name of a machine resolves to its address, and not to a loopback one.
+    // With this seed, a machine's host name resolves to its real address instead of a loopback address.
     let mut cluster = Cluster::planned(3, |plan| plan.seed = 2).settle();
     let leader = cluster.leader();
     let moved = cluster.followers()[0];
@@ -250,7 +250,7 @@ fn a_stopping_leader_transfers_leadership_first() {
 fn a_server_leaves_only_once_it_is_removed_even_if_it_restarts_meanwhile() {
     let mut cluster = Cluster::settled(3);
     let follower = cluster.followers()[0];
-    // It has applied no entry since the restart, so its current configuration is empty.
+    // After the restart the follower has applied no entry yet, so its applied configuration is empty. It must not mistake that for its removal.
     cluster.restart(follower);
     while cluster.voter_count() == 3 {
         leave(&mut cluster, follower);
@@ -258,8 +258,7 @@ fn a_server_leaves_only_once_it_is_removed_even_if_it_restarts_meanwhile() {
     }
     let hosts = &cluster.world.hosts;
     assert!(!hosts[follower].is_retired, "it learned of its removal before the restart");
-    // The restarted server has forgotten its request to leave, and considers itself a voter. Once
-    // told of its removal, it quarantines its data and returns as a new server.
+    // The restarted server has lost its request to leave, and its log still lists it as a voter. Once it is notified of its removal, it quarantines its data and rejoins as a new server.
     let id = cluster.id(follower);
     cluster.restart(follower);
     cluster.run_until("it is a new server", |cluster| {
@@ -325,10 +324,10 @@ fn a_leaving_leader_never_picks_a_leaving_successor() {
         }
         cluster.run_for(500);
     }
-    // One transfer may begin before the leader learns that the follower leaves too.
+    // Allow one transfer: it may begin before the leader has received the follower's request to leave.
     let now = cluster.replica(leader).status().term;
     assert!(now.0 <= term.0 + 1, "from term {term} to {now}");
-    // The requests expire one second after the last.
+    // Wait for the requests to leave to expire, which they do one second after they were last repeated.
     cluster.run_for(1_500);
     cluster.cut_off(other, false);
     cluster.run_for(10_000);
@@ -410,7 +409,7 @@ fn a_majority_of_full_disks_refuses_values_and_takes_deletes() {
         is_refused |= cluster.answer(write) == Return::NotDone;
     }
     assert!(is_refused, "13 MB were written to full disks");
-    // Both arrive at once. The value must not spoil the batch of the delete.
+    // The put and the delete arrive at once. The rejection of the put must not fail the delete in the same batch.
     let write = cluster.set(full[0], 0);
     let delete = cluster.ask(full[0], Call::Delete { key: Key(1) });
     assert_eq!(cluster.answer(write), Return::NotDone);
@@ -475,7 +474,7 @@ fn a_newcomer_does_not_cost_the_quorum_while_a_voter_is_dead() {
     assert_eq!(cluster.voter_count(), 3);
 }
 
-/// Asks a server once to leave, however few voters remain.
+/// Sends a server a single request to leave, even if too few voters would remain.
 fn leave(cluster: &mut Cluster, at: usize) {
     let id = cluster.id(at);
     cluster.world.watch.may_go(id);

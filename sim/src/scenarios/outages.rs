@@ -1,4 +1,4 @@
-//! Scenarios with outages beyond the dead-server timeout, and without an operator.
+//! Scenarios with outages that last longer than the timeout after which dead members are removed. No operator intervenes.
 
 use super::cluster::{Cluster, DEAD_AFTER_MS};
 use super::recovery::SAVED;
@@ -8,7 +8,7 @@ use mokv::replica::startup::Remedy;
 
 const OUTAGE_MS: u64 = DEAD_AFTER_MS + 20_000;
 
-/// Returns five voters, and then takes those of `zone` away until they are removed. Machine 0 has no seeds.
+/// Starts five voters, stops those in `zone`, and runs until the cluster has removed them. Machine 0 has no seeds.
 fn without(zone: &[usize]) -> Cluster {
     let mut cluster = Cluster::new(5);
     cluster.world.hosts[0].seeded = Some(Vec::new());
@@ -90,7 +90,7 @@ fn a_machine_that_was_replaced_under_its_name_stops_even_if_it_had_begun_to_rejo
         cluster.run_until("the heir votes", |cluster| cluster.voters().contains(&heir));
         let id = cluster.id(heir);
 
-        // A dead member would lose its place to any other server with its name.
+        // Stop the replacement briefly, but not until it is declared dead. Any other server with the same name could replace a dead member.
         cluster.stop(heir);
         cluster.run_for(5_000);
         cluster.start(4);

@@ -11,7 +11,7 @@ use mokv::replica::startup::Remedy;
 use mokv::replica::{Role, Waiting};
 use mokv::types::ELECTION_TIMEOUT_MS;
 
-/// Returns three voters with key 0, and two non-voters at this distance. All five are the seeds of each.
+/// Returns a cluster of three voters that has key 0, plus two non-voters at a distance of `round_trip_ms`. Every server has all five as seeds.
 fn regions(round_trip_ms: u64) -> Cluster {
     let mut cluster = Cluster::planned(3, |plan| {
         plan.founding = Founding::Together;
@@ -27,7 +27,7 @@ fn regions(round_trip_ms: u64) -> Cluster {
     cluster
 }
 
-/// Returns three voters, of which the last is preferred, and does not lead yet.
+/// Returns a cluster of three voters. The last one has the highest leader priority, but is not the leader yet.
 fn preferring() -> Cluster {
     let mut cluster = Cluster::new(3);
     cluster.world.hosts[2].leader_priority = 1;

@@ -1,4 +1,4 @@
-//! Scenarios with more writes than the cluster can take, and with stalls of all disks.
+//! Overload scenarios: more writes than the cluster can sustain, and stalls of all disks.
 
 use std::collections::VecDeque;
 
@@ -11,7 +11,7 @@ use mokv::service::{Error, Overload, Request};
 
 const DEADLINE_MS: u64 = 2_000;
 const VALUE_BYTES: usize = 8_000;
-/// Links of this speed carry [`CAPACITY`] such values a second.
+/// The bandwidth of the links, chosen so that the cluster commits [`CAPACITY`] values of `VALUE_BYTES` per second.
 const MBITS: u64 = 650;
 const CAPACITY: u64 = 100;
 
@@ -37,7 +37,7 @@ fn an_overloaded_cluster_answers_at_its_capacity_and_refuses_the_rest() {
     let mut cluster = thin();
     let before = cluster.write(0, 0);
 
-    // Every 10 ms each member gets a put, and one in 50 comes from another client.
+    // Each member receives a put every 10 ms. One put in 50 comes from a second client.
     let mut open = VecDeque::new();
     let mut answered = 0;
     for step in 0..STEPS + DEADLINE_MS as usize / 10 {
@@ -85,7 +85,7 @@ fn a_stall_of_all_disks_stops_no_read_in_whatever_order_it_begins_and_ends() {
         let leader = cluster.leader();
         let term = cluster.replica(leader).status().term;
 
-        // One disk stalls first, and resumes last.
+        // The disk of machine `first` stalls before the other disks, and resumes after them.
         let first = (leader + first) % 3;
         let began_us = cluster.world.now_us;
         cluster.world.hosts[first].hung_until_us = began_us + 8_300_000;

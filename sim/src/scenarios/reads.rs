@@ -1,4 +1,4 @@
-//! Scenarios of reads: at a leader that another one has replaced, and serializable ones at followers.
+//! Scenarios with linearizable reads at a deposed leader, and with serializable reads at followers.
 
 use super::cluster::Cluster;
 use crate::history::{Call, Key, Return};
@@ -7,9 +7,9 @@ use mokv::replica::Role;
 use mokv::service::Request;
 use mokv::types::Revision;
 
-/// Deposes the leader of five servers and overwrites a key, while it and one follower do not hear
-/// `unheard` of the others, the new leader first. Then `reader` chooses between these two, and the
-/// chosen one must not answer with the old value.
+/// Checks that a minority serves no stale read.
+///
+/// In a cluster of five, the old leader and one follower stop receiving messages from `unheard` of the other servers, including the next leader. That leader then overwrites a key. `reader` picks the old leader or its follower, and a read there must not return the old value.
 fn read_in_a_minority(unheard: usize, reader: fn(usize, usize) -> usize) {
     let mut cluster = Cluster::settled(5);
     let old = cluster.leader();
@@ -22,7 +22,7 @@ fn read_in_a_minority(unheard: usize, reader: fn(usize, usize) -> usize) {
         cluster.world.network.block((*from, old));
         cluster.world.network.block((*from, follower));
     }
-    // An election by timeout would take as long as the old leader needs to step down.
+    // Transfer the leadership instead of waiting for an election timeout. By then the old leader would have stepped down too.
     cluster.transfer(old, new);
     let revision = cluster.write(new, 0);
     assert_eq!(cluster.replica(old).status().role, Role::Leader);
@@ -58,7 +58,7 @@ fn a_leader_that_hears_no_majority_steps_down() {
     assert_ne!(cluster.replica(leader).status().role, Role::Leader, "it still leads");
 }
 
-/// Returns how many of 20 writes in a row have not reached each follower one round trip after their answer.
+/// Makes 20 writes in a row, and returns how many of them some follower had not applied one round trip after the response.
 fn late_writes(cluster: &mut Cluster) -> usize {
     let leader = cluster.leader();
     let mut late = 0;
@@ -72,7 +72,7 @@ fn late_writes(cluster: &mut Cluster) -> usize {
 }
 
 impl Cluster {
-    /// Writes a key, and returns its revision at the moment of the answer.
+    /// Writes a key, and returns its revision as soon as the response arrives, without letting more simulated time pass.
     fn write_at_once(&mut self, at: usize) -> Revision {
         let request = self.set(at, 0);
         self.step_until(|cluster| !cluster.world.workload.is_open(request));

@@ -1,4 +1,4 @@
-//! Scenarios in which an operator restores, forces, empties and copies directories.
+//! Disaster recovery scenarios, in which an operator restores backups, forces new clusters, and wipes or copies data directories.
 
 use std::assert_matches;
 
@@ -16,14 +16,13 @@ use mokv::types::{Configuration, Revision};
 pub(super) const ALL: [usize; 3] = [0, 1, 2];
 
 impl Cluster {
-    /// Returns a cluster in which each member has key 0, at revision 2. With `Founding::Majority`, the
-    /// members are in `member`, and a tool adds new ones.
+    /// Returns a cluster in which each member has key 0, at revision 2. With `Founding::Majority`, the members keep their files in etcd's `member` subdirectory, and new members are added through etcd's member API.
     pub(super) fn with_key(size: usize, founding: Founding, seed: u64) -> Cluster {
         let mut cluster = Cluster::planned(size, |plan| {
             plan.founding = founding;
             plan.segment_bytes = 32 << 10;
             plan.seed = seed;
-            // No nemesis runs, but the tool does only in plans with a fault.
+            // The simulated tool that manages the members runs only if the plan has a fault, so add one. The nemesis stays off.
             plan.faults.extend((size > 1 && plan.is_managed()).then_some(Fault::Skew));
         })
         .settle();
@@ -33,7 +32,7 @@ impl Cluster {
         cluster
     }
 
-    /// Saves a backup, changes key 0, and stops all members.
+    /// Takes a backup, overwrites key 0 so that the live data differs from it, and stops all members.
     pub(super) fn save_and_spoil(&mut self) -> Backup {
         let backup = self.world.save(0).expect("it has data");
         self.write(0, 0);
@@ -41,7 +40,7 @@ impl Cluster {
         backup
     }
 
-    /// Returns a stopped member of release 0.3.0, with a restore of earlier data in `member`.
+    /// Returns a cluster of one stopped member, as release 0.3.0 left it, whose `member` subdirectory also holds a restore of earlier data.
     fn beside_restore(was_downgraded: bool, is_restore_older: bool) -> Cluster {
         let mut cluster = Cluster::with_key(1, Founding::Together, 0);
         let backup = cluster.save_and_spoil();
@@ -55,7 +54,7 @@ impl Cluster {
         cluster
     }
 
-    /// Starts a process, and does not wait for it.
+    /// Starts the process of a machine, without waiting for it to come up.
     pub(super) fn switch_on(&mut self, at: usize) {
         self.world.kept_down.remove(&at);
         self.world.start(at);
@@ -208,7 +207,7 @@ fn each_restore_of_etcdutl_is_used_once_also_of_the_same_backup() {
         let backup = cluster.save_and_spoil();
         for _ in 0..2 {
             let restore = cluster.world.order_restore(backup.clone(), &ALL);
-            // The old servers run once more, after etcdutl has written its files elsewhere.
+            // The old servers run once more, after etcdutl has written the restored files elsewhere but before those are moved into place.
             ALL.into_iter().for_each(|at| cluster.start(at));
             ALL.into_iter().for_each(|at| cluster.stop(at));
             cluster.restore_all(&restore);
@@ -312,7 +311,7 @@ fn a_restore_that_an_earlier_release_has_ignored_replaces_nothing_after_any_cras
         cluster.switch_on(0);
         assert!(cluster.served(0) > SAVED, "{crash:?}");
         cluster.stop(0);
-        // A copy changes the times.
+        // Simulate a copy of the directory: the file times change, so the restore no longer looks older than the member's data.
         let disk = &mut cluster.world.hosts[0].disk;
         disk.has_ignored_restore = false;
         disk.planned_crash = None;

@@ -1,9 +1,9 @@
-//! Scenarios in which machines are replaced under new names, without an operator.
+//! Scenarios in which machines are replaced by new ones with different names, as in an auto-scaling group. No operator intervenes.
 
 use super::cluster::Cluster;
 use crate::plan::Founding;
 
-/// Returns a cluster with the default timeout for dead members.
+/// Returns a cluster with the production default for the timeout after which dead members are removed.
 fn group(size: usize) -> Cluster {
     let cluster = Cluster::planned(size, |plan| {
         plan.founding = Founding::Together;
@@ -35,7 +35,7 @@ impl Cluster {
         if is_killed { self.world.kill(at) } else { self.world.stop(at) }
     }
 
-    /// Starts a new machine in the place of one that is down, and waits until it votes.
+    /// Starts a new machine to replace the stopped machine `at`, and waits until its server is a voter.
     fn launch(&mut self, at: usize) {
         self.stop(at);
         self.world.wipe(at);

@@ -1,4 +1,4 @@
-//! Scenarios in which a cluster is restored, recovered or forced several times, and uses no revision twice.
+//! Scenarios which check that no revision is used twice when a cluster goes through several restores or forced recoveries.
 
 use super::cluster::Cluster;
 use super::recovery::{ALL, SAVED};
@@ -7,7 +7,7 @@ use crate::world::Backup;
 use mokv::types::Revision;
 
 impl Cluster {
-    /// Replaces the data of all machines by a backup, which is restored on these, a second apart.
+    /// Wipes all machines, and restores `backup` on those in `machines`, one second apart.
     fn restore_in_turn(&mut self, backup: &Backup, machines: &[usize]) {
         for at in ALL {
             self.stop(at);
@@ -64,7 +64,7 @@ fn each_survivor_of_one_cluster_continues_above_the_one_before() {
     cluster.world.is_fragile = true;
     ALL.into_iter().for_each(|at| cluster.stop(at));
 
-    // Each new cluster is lost before the next member of the old one starts.
+    // Force a new cluster from each old member in sequence. Each new cluster is lost before the next member starts.
     let mut revisions = vec![Revision(2)];
     for (at, is_by_command) in [(0, false), (1, true), (2, false)] {
         if is_by_command {

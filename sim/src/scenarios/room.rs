@@ -1,4 +1,4 @@
-//! Scenarios with little memory or disk space, and the history that is kept then.
+//! Scenarios in which memory or disk space runs low, including how much history the store keeps under that pressure.
 
 use std::assert_matches;
 
@@ -14,9 +14,9 @@ use mokv::types::{LogRoom, QuotaState, Revision};
 const MEMORY_BYTES: usize = 4 << 20;
 const VALUE_BYTES: usize = 20_000;
 const HISTORY_MS: u64 = 60_000;
-/// The history that is kept at any age.
+/// The amount of history that is kept regardless of its age, in bytes.
 const HISTORY_BYTES: usize = 128 << 10;
-/// The time in which members learn of each other's room, in ms.
+/// The time within which members report their free space to each other, in ms.
 const REPORT_MS: u64 = 1_000;
 
 fn limited(max_memory_bytes: usize) -> Cluster {
@@ -31,13 +31,13 @@ fn limited(max_memory_bytes: usize) -> Cluster {
     cluster
 }
 
-/// Writes a key through the leader. Returns false if that is refused.
+/// Writes a key through the leader. Returns false if the write is rejected.
 fn try_write(cluster: &mut Cluster, key: u16) -> bool {
     let write = cluster.set(cluster.leader(), key);
     matches!(cluster.answer(write), Return::Written(_))
 }
 
-/// Writes new keys until `is_done` holds. Returns their number.
+/// Writes new keys until `is_done` returns true, and returns how many were written.
 fn fill(cluster: &mut Cluster, is_done: impl Fn(&Cluster) -> bool) -> u16 {
     let keys = (0..2_000).find(|key| {
         try_write(cluster, *key);
@@ -121,13 +121,13 @@ fn a_follower_without_memory_takes_few_values_until_its_snapshot_is_written() {
     let mut cluster = limited(MEMORY_BYTES);
     let leader = cluster.leader();
     let short = cluster.followers()[0];
-    // Its log stays fast, so only the lack of memory can hold entries back.
+    // Delay only the follower's snapshots. Its log stays fast, so only the lack of memory can hold entries back.
     cluster.world.hosts[short].disk.set_snapshot_delay(2_000_000);
     fill(&mut cluster, |cluster| cluster.has_file(short, ".local"));
     let resident = mokv::replica::Input::ResidentMemory(2 * MEMORY_BYTES);
     cluster.tell(short, |replica, _| replica.input(resident, 0));
 
-    // It still accepts a quarter of a segment, for the values that were in flight.
+    // The follower still accepts a quarter of a segment, which is meant for the puts that were already in flight.
     let last = |cluster: &Cluster| cluster.replica(short).status().last_index.0;
     let before = last(&cluster);
     (0..40).for_each(|_| _ = cluster.write(leader, 0));
@@ -199,7 +199,7 @@ fn the_history_fits_the_smallest_voter() {
     }
 }
 
-/// Returns a cluster with more than [`MEMORY_BYTES`] of history, and a snapshot after each `log_bytes`.
+/// Returns a cluster that has more than [`MEMORY_BYTES`] of history, and takes a snapshot after every `log_bytes` of log.
 fn with_long_history(size: usize, log_bytes: usize) -> Cluster {
     let mut cluster = Cluster::planned(size, |plan| {
         plan.history_ms = 100 * HISTORY_MS;
@@ -212,7 +212,7 @@ fn with_long_history(size: usize, log_bytes: usize) -> Cluster {
     cluster
 }
 
-/// Restarts a member with this memory limit. Returns the largest sampled size of its store until it serves.
+/// Restarts a member with the memory limit `limit`. Returns the peak size of its store, sampled until it serves again.
 fn peak_of_restart(cluster: &mut Cluster, at: usize, limit: Option<usize>) -> usize {
     cluster.world.hosts[at].max_memory_bytes = limit;
     cluster.restart(at);
@@ -284,7 +284,7 @@ fn a_member_whose_log_is_full_answers_deletes() {
         let delete = cluster.ask(full, Call::Delete { key: Key(0) });
         assert_eq!(cluster.answer(delete), expected);
     }
-    // The model checks the responses to those without puts.
+    // Send random transactions. The model checks the responses to those without puts, which the full log does not block.
     let answers = [(); 40].map(|()| {
         let txn = cluster.ask(full, Call::Txn);
         cluster.answer(txn)
@@ -294,7 +294,7 @@ fn a_member_whose_log_is_full_answers_deletes() {
 
 #[test]
 fn a_delete_in_a_refused_batch_gets_through() {
-    // Requests that are sent together arrive together.
+    // Use a fixed latency, so that requests that are sent together also arrive together.
     let mut cluster = Cluster::planned(5, |plan| plan.latency_us = (500, 500)).settle();
     cluster.world.workload.set_value_bytes(VALUE_BYTES);
     let follower = cluster.followers()[0];

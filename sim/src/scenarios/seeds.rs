@@ -1,4 +1,4 @@
-//! Scenarios with single, stale and differently spelled seeds, and with a leftover `bootstrap`.
+//! Scenarios for discovery through seed servers: a single seed, stale seeds, differently spelled addresses, and a `bootstrap` setting that was left on.
 
 use super::cluster::Cluster;
 use super::recovery::{ALL, SAVED};
@@ -12,7 +12,7 @@ fn unattended(size: usize, founding: Founding) -> Cluster {
     cluster
 }
 
-/// Returns members of which the first has `bootstrap`, and each other one has its predecessor as its only seed.
+/// Returns a cluster whose first member has the `bootstrap` setting. Every other member has only the previous one as its seed.
 fn chain(size: usize) -> Cluster {
     let mut cluster = unattended(size, Founding::One);
     for host in &mut cluster.world.hosts {

@@ -1,4 +1,4 @@
-//! Scenarios in which calls must succeed, or end at the right time.
+//! Scenarios for the client service: writes, ranges, watches and leases that must succeed, or end at the right time.
 
 use std::assert_matches;
 
@@ -42,12 +42,12 @@ pub(super) fn watch(
     stream
 }
 
-/// Sends a write to each server in each millisecond, while `hand_over` changes the leader.
+/// Sends a write to each server every millisecond while `hand_over` changes the leader, and checks that no write fails.
 fn fails_no_write(hand_over: fn(&mut Cluster, usize)) {
     for seed in 0..8 {
         let mut cluster =
             Cluster::planned(3, |plan| (plan.seed, plan.appends) = (seed, 256)).settle();
-        // Writes in flight have an unknown outcome when a link is established.
+        // Wait until all peer links are up. Writes that are in flight while a link is established get an unknown outcome.
         cluster.run_for(1_000);
         let leader = cluster.leader();
         let mut writes = Vec::new();
@@ -112,7 +112,7 @@ fn a_streamed_range_has_the_versions_that_are_compacted_while_it_is_read() {
     (0..40).for_each(|number| cluster.call(0, put(&format!("a{number:02}"), 256)));
     cluster.call(0, put("beyond the range", 1));
 
-    // Each key fills a page. The call is recorded, so the invariants compare its answer with the model.
+    // Each key fills a page. The call is recorded in the history, so the invariants compare its response with the model.
     let range = pb::RangeRequest { key: "a".into(), range_end: "b".into(), ..Default::default() };
     let rpc = Rpc::new(0, Request::RangeStream(range));
     let rpc = Rpc { pace: Pace::Slow, recorded: Some(Call::Range), ..rpc };
@@ -133,7 +133,7 @@ fn a_streamed_range_has_the_versions_that_are_compacted_while_it_is_read() {
 #[test]
 fn writes_wait_for_memory() {
     let mut cluster = Cluster::planned(3, |plan| plan.max_memory_bytes = 256 << 10).settle();
-    // Together they exceed the limit.
+    // Together these writes exceed the memory limit, so some must wait for a compaction.
     let writes: Vec<_> =
         (0..36).map(|at| cluster.world.open(at % 3, Rpc::new(0, put("large", 8 << 10)))).collect();
     for write in writes {
@@ -166,15 +166,15 @@ fn slow_watchers_on_either_executor_get_every_event() {
         plan.part_bytes = 2 << 10;
         plan.history_ms = 600_000;
         plan.snapshot_log_bytes = 8 << 20;
-        // Under an even seed, frequent progress notifications end each loan.
+        // Use an odd seed. With an even one, frequent progress notifications would recall every offloaded stream from its worker.
         plan.seed = 1;
     })
     .settle();
-    // A stream whose values are copied is never lent.
+    // Turn off `copies_values`, because such a stream is never offloaded to a worker.
     let change = |rpc: &mut Rpc| (rpc.pace, rpc.head.copies_values) = (Pace::Slow, false);
     let slow = |_| watch(&mut cluster, 0, "busy", change);
     let streams: Vec<_> = (0..8).map(slow).collect();
-    // Single writes let the streams be lent, and a burst then fills their queues.
+    // The single writes get the streams offloaded to a worker, and the burst then fills their queues.
     for burst in [1, 1, 1, 97].repeat(4) {
         let open = |_| cluster.world.open(0, Rpc::new(0, put("busy", 100)));
         for write in Vec::from_iter((0..burst).map(open)) {
@@ -201,7 +201,7 @@ fn a_watch_ends_as_compacted_if_a_snapshot_skips_its_event() {
     let follower = cluster.followers()[0];
     let stream = watch(&mut cluster, follower, "quiet", |_| {});
     cluster.cut_off(follower, true);
-    // A single put could still be sent from its key.
+    // Put twice. The event of a single put could still be rebuilt from the key's current version.
     (0..2).for_each(|_| cluster.call(leader, put("quiet", 1)));
     for _ in 0..20 {
         cluster.write(leader, 0);
@@ -247,7 +247,7 @@ fn leases_expire_under_a_leader_whose_earlier_tick_was_lost() {
     cluster.call(old, Request::LeaseGrant(pb::LeaseGrantRequest { id: 1, ttl: 2 }));
     cluster.run_for(1_900);
     cluster.cut_off(old, true);
-    // The new leader has no lease, so it logs no tick.
+    // The new leader's store has no lease, so it logs no lease tick.
     cluster
         .run_until("another leads", |cluster| cluster.world.leader().is_some_and(|at| at != old));
     let new = cluster.leader();

@@ -1,4 +1,4 @@
-//! Scenarios with members that answer heartbeats and cannot serve.
+//! Gray failure scenarios: members that still respond to heartbeats but cannot serve. They must report that, and reject clients so that these try another member.
 
 use std::assert_matches;
 
@@ -12,7 +12,7 @@ use mokv::replica::{Alarms, Unready};
 use mokv::service::{Error, Request, Source, UserAgent};
 use mokv::types::HUNG_DISK_MS;
 
-/// More than a packet.
+/// The size of a value that does not fit into one network packet.
 const LARGE_BYTES: usize = 20_000;
 
 fn put(len_bytes: usize) -> Request {
@@ -33,7 +33,7 @@ fn error_of(cluster: &mut Cluster, at: usize, request: Request) -> Option<Error>
     cluster.world.call(at, request).expect("the call ends").err()
 }
 
-/// Checks that a member ends a stream, and refuses new calls at once.
+/// Checks that the member at `at` ends the open `stream`, and rejects new calls immediately, for the given `reason`.
 fn sends_away(cluster: &mut Cluster, at: usize, stream: RequestId, reason: Unready) {
     cluster.run_until("it sends clients away", |it| it.replica(at).sends_away() == Some(reason));
     assert!(!cluster.world.hosts[at].server().expect("it runs").service.is_ready());
@@ -115,7 +115,7 @@ fn a_member_that_is_cut_off_fails_new_calls_at_once_and_serves_stale_reads() {
         let reason = Unready::NoMajority;
         cluster.run_until("it gives up", |it| it.replica(at).sends_away() == Some(reason));
 
-        // The first 30 s of an outage have a scenario of their own.
+        // Skip the first 30 s of the outage, in which some rejections are delayed. The next test covers those.
         cluster.run_for(25_000);
         let began_us = cluster.world.now_us;
         for request in [put(1), range(false), Request::Watch(WatchRequest::default())] {
@@ -205,7 +205,7 @@ fn a_leader_stays_while_its_entries_wait_for_disks_or_slow_links() {
     let thin = Speeds { hosts: u64::MAX, mbits: 10, ..Speeds::default() };
     for (speeds, hung_ms) in [(Speeds::default(), 20_000), (thin, 0)] {
         let mut cluster = Cluster::planned(3, |plan| plan.speeds = speeds).settle();
-        // The followers get all that is committed.
+        // Wait until the followers have every committed entry.
         cluster.run_for(1_000);
         let leader = cluster.leader();
         let until_us = cluster.world.now_us + hung_ms * 1_000;
@@ -358,7 +358,7 @@ fn a_follower_whose_disk_alone_is_full_sends_its_clients_away() {
 
 #[test]
 fn a_write_in_flight_is_never_sent_away() {
-    // Without memory for the log, the follower cannot apply the write ahead of its disk.
+    // Keep no log entries in memory, so that the follower cannot apply the write before its disk has stored it.
     let mut cluster = Cluster::planned(3, |plan| plan.retained_log_bytes = 0).settle();
     let at = cluster.followers()[0];
     cluster.world.hosts[at].hung_until_us = u64::MAX;
@@ -390,7 +390,7 @@ fn a_leader_whose_disk_alone_fills_up_refuses_no_value() {
     assert_eq!(cluster.replica(leader).sends_away(), Some(Unready::DiskFull));
 }
 
-/// Hands the leadership to a follower, and fills its disk before it has led for a second.
+/// Transfers the leadership to a follower, and fills that server's disk within its first second as leader.
 fn young_full_leader(cluster: &mut Cluster) -> (usize, usize) {
     let before = cluster.leader();
     let leader = cluster.followers()[0];
@@ -412,7 +412,7 @@ fn a_full_leader_keeps_the_values_of_followers_for_its_successor() {
 
 #[test]
 fn a_full_leader_sends_the_values_of_its_clients_away_before_it_has_handed_over() {
-    // The handover begins with the next housekeeping, which may precede the refusal.
+    // Try several timings: the transfer begins at the next periodic maintenance, which may come before the put is rejected.
     let still_leads = [0, 10, 20].map(|phase_ms| {
         let mut cluster = Cluster::settled(3);
         let (full, _) = young_full_leader(&mut cluster);
@@ -444,7 +444,7 @@ fn equally_full_members_keep_their_new_leader_and_refuse_values() {
             cluster.run_for(50);
         }
         cluster.run_for(3_000 + phase_ms);
-        // After this restart, the two followers report their room at different times.
+        // Restart one follower, so that the two followers report their free space at different times.
         let leader = cluster.leader();
         let at = cluster.followers()[0];
         cluster.restart(at);

@@ -1,4 +1,4 @@
-//! Scenarios with short logs, which snapshots replace soon.
+//! Scenarios in which servers take, send and recover snapshots. The logs are kept short, so that snapshots are frequent.
 
 use std::assert_matches;
 
@@ -27,7 +27,7 @@ fn a_snapshot_replaces_the_entries_of_an_earlier_leader() {
     let mut cluster = with_short_logs(3);
     let old = cluster.leader();
     cluster.cut_off(old, true);
-    // The third and the fourth batch are proposed once their age has closed them.
+    // The leader already has two uncommitted entries by then, so it proposes the third and the fourth batch only when they are 100 ms old.
     for pause_ms in [2, 2, 101, 101, 2] {
         cluster.set(old, 0);
         cluster.run_for(pause_ms);
@@ -95,7 +95,7 @@ fn a_snapshot_goes_on_soon_after_a_write_that_stalled() {
     let snapshot = |cluster: &Cluster| cluster.replica(0).status().snapshot_index;
     cluster.run_for(1_000);
     let before = snapshot(&cluster);
-    // The snapshot begins when the write is applied, and the machine stalls in its first op.
+    // Applying this write starts a snapshot. The machine then stalls during the snapshot's first disk operation.
     cluster.set(0, 0);
     while cluster.replica(0).store().is_empty() {
         cluster.world.run_for(10).expect("all invariants hold");
@@ -107,7 +107,7 @@ fn a_snapshot_goes_on_soon_after_a_write_that_stalled() {
     assert!(snapshot(&cluster) > before, "the snapshot still pauses");
 }
 
-/// Runs until the server at `at` has recovered. Returns the first contents that it reports.
+/// Runs until the server at `at` has recovered its store, and returns the first summary of that store which it reports.
 fn first_contents(cluster: &mut Cluster, at: usize) -> Contents {
     for _ in 0..100_000 {
         if let Some(contents) = cluster.replica(at).status().contents {
@@ -198,7 +198,7 @@ fn a_snapshot_has_the_versions_that_are_compacted_while_it_is_written() {
         plan.history_ms = 0;
     })
     .settle();
-    // The invariants compare each snapshot with the model.
+    // No assertion is needed here: the invariant checker compares each snapshot with the model.
     (0..1_000).cycle().step_by(381).take(5_000).for_each(|key| put(&mut cluster, 0, key));
     cluster.restart(0);
     assert_eq!(first_contents(&mut cluster, 0).keys, 1_000);

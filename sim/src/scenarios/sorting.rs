@@ -1,4 +1,4 @@
-//! Scenarios in which a member recovers so many scattered keys that it sorts them at the end.
+//! Scenarios in which a member recovers so many keys in scattered order that it skips updating its sorted index, and sorts all keys at the end.
 
 use super::cluster::Cluster;
 use crate::rpc::Rpc;
@@ -8,10 +8,10 @@ use mokv::service::Request;
 
 const KEYS: u32 = 3_000;
 const WRITERS: u32 = 20;
-/// The log after which a server takes a snapshot. The last one has most of the keys, in several pages.
+/// The log size after which a server takes a snapshot. It is chosen so that the last snapshot has most of the keys, in several pages.
 const LOG_BYTES: u64 = 256 << 10;
 
-/// Starts servers that keep their history, and take a snapshot after so much log.
+/// Starts servers that keep their history, and take a snapshot after every `log_bytes` of log.
 fn settled(size: usize, log_bytes: u64) -> Cluster {
     let cluster = Cluster::planned(size, |plan| {
         plan.snapshot_log_bytes = log_bytes;
@@ -20,7 +20,7 @@ fn settled(size: usize, log_bytes: u64) -> Cluster {
         plan.chunk_bytes = 32 << 10;
         plan.history_ms = 600_000;
         plan.dead_after_ms = 0;
-        // The check of a shard reads the order.
+        // Use no shards, because the simulator's check of a shard reads the sorted index, which these tests leave incomplete for a while.
         plan.executors = 1;
     });
     cluster.settle()
@@ -41,7 +41,7 @@ impl Cluster {
         }
     }
 
-    /// Runs until a server has given up its order, has sorted in several steps, and admits readers.
+    /// Runs until the server at `at` has rebuilt its sorted index and has caught up. Checks that the sort took several steps, and that no read was admitted before it ended.
     fn await_sort(&mut self, at: usize) {
         self.step_until(|cluster| cluster.replica(at).store().is_sorting());
         let began_us = self.world.now_us;
@@ -62,7 +62,7 @@ impl Cluster {
 
 #[test]
 fn a_restart_sorts_the_keys_of_its_snapshot_and_its_log_in_steps() {
-    // With the longer log, there is no snapshot.
+    // With the 4 MiB limit no snapshot is taken, so all keys are recovered from the log.
     for (size, log_bytes) in [(1, 4 << 20), (1, LOG_BYTES), (3, LOG_BYTES)] {
         let mut cluster = settled(size, log_bytes);
         cluster.create_scattered();

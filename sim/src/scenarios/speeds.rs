@@ -1,4 +1,4 @@
-//! Scenarios on slow machines.
+//! Scenarios with slow disks, links and processors, which check that elections and timeouts adapt to them.
 
 use std::assert_matches;
 
@@ -111,7 +111,7 @@ fn writes_resume_at_once_after_the_death_of_the_leader() {
         cluster.run_for(1_000);
         let leader = cluster.leader();
         let follower = cluster.followers()[0];
-        // While sessions are active, a dead process may leave its connections open.
+        // Close the sessions first. While they are active, the simulator may leave the connections of a killed process open, and the followers would notice its death only by a timeout.
         cluster.world.sessions.phase = Phase::Closed;
         cluster.world.kill(leader);
         let write = cluster.set(follower, 0);

@@ -1,4 +1,4 @@
-//! Scenarios for the choice of the next leader.
+//! Scenarios that check which voter becomes the next leader after a leadership transfer or a crash.
 
 use super::cluster::Cluster;
 use crate::speeds::Speeds;
@@ -6,7 +6,7 @@ use crate::world::Phase;
 use mokv::raft::Fitness;
 use mokv::types::{LogRoom, Timing};
 
-/// Waits until machine 0 has handed over, and returns its successor.
+/// Waits until machine 0 is no longer the leader, and returns the new leader.
 fn successor(cluster: &mut Cluster) -> usize {
     cluster.run_until("another leads", |cluster| cluster.world.leader().is_some_and(|at| at != 0));
     cluster.leader()
@@ -35,7 +35,7 @@ fn a_longer_log_of_an_earlier_term_wins_no_election() {
     let mut cluster = Cluster::settled(3);
     let old = cluster.leader();
     cluster.cut_off(old, true);
-    // A batch closes after 100 ms, so each write gets an entry of its own.
+    // An open batch is proposed after 100 ms, so this pause gives each write its own log entry.
     for _ in 0..8 {
         cluster.set(old, 0);
         cluster.run_for(101);
@@ -101,7 +101,7 @@ fn a_failed_transfer_is_followed_by_one_to_another_voter() {
     let mut cluster = cluster.settle();
     cluster.run_for(2_000);
 
-    // The preferred voter crashes before it reads the order to campaign, and returns with the whole log.
+    // The preferred voter crashes before it reads the leader's TimeoutNow message, and restarts with a complete log.
     cluster.world.hosts[1].stalled_until_us = cluster.world.now_us + 500_000;
     let transfer = |cluster: &mut Cluster| {
         cluster.tell(0, |replica, now_ms| replica.transfer_leadership(None, now_ms))

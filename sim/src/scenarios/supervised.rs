@@ -1,4 +1,4 @@
-//! Scenarios in which flags stay set, and only a supervisor restarts the servers.
+//! Recovery scenarios without an operator: a supervisor such as systemd restarts the servers, always with the same flags.
 
 use std::assert_matches;
 
@@ -11,7 +11,7 @@ use mokv::replica::startup::Remedy;
 use mokv::replica::{Caveat, Neighbour, Waiting};
 use mokv::types::{ChangeKind, MemberChange};
 
-/// Returns three members under etcd's flags, each with key 0.
+/// Returns a cluster of three members that are configured with etcd's flags, and all have key 0.
 fn supervised() -> Cluster {
     let mut cluster = Cluster::with_key(3, Founding::Majority, 0);
     cluster.world.is_fragile = true;
@@ -19,7 +19,7 @@ fn supervised() -> Cluster {
     cluster
 }
 
-/// Returns those members after the last two were emptied, and have found the first.
+/// Returns a cluster of three whose last two members were wiped and restarted. They have discovered the first member, which has no leader.
 fn with_one_survivor() -> Cluster {
     let mut cluster = supervised();
     wipe_and_start(&mut cluster, &[1, 2]);
@@ -60,7 +60,7 @@ fn a_refused_force_is_spent_and_says_so() {
     assert_eq!(cluster.served(0), Some(later));
 }
 
-/// Returns four stopped members with equal logs. If all are forced, each outranks those before it.
+/// Returns four stopped members with equal logs, sorted by id. If a forced recovery is started on all of them, a later one takes precedence over an earlier one.
 fn stopped_by_rank() -> (Cluster, [usize; 4]) {
     let mut cluster = Cluster::with_key(4, Founding::Together, 0);
     cluster.world.is_fragile = true;
@@ -75,7 +75,7 @@ fn stopped_by_rank() -> (Cluster, [usize; 4]) {
 fn members_that_give_way_to_a_force_go_on_as_members_if_that_is_refused() {
     let (mut cluster, [unforced, second, third, best]) = stopped_by_rank();
 
-    // The best one reaches two of the others, and they elect no leader.
+    // Partition the servers so that `best` reaches only `second` and `third`, and the three others cannot elect a leader.
     for (one, other) in [(second, third), (unforced, second), (unforced, third), (unforced, best)] {
         cluster.world.network.block((one, other));
         cluster.world.network.block((other, one));
@@ -84,7 +84,7 @@ fn members_that_give_way_to_a_force_go_on_as_members_if_that_is_refused() {
     cluster.force(best);
     cluster.run_for(700);
 
-    // These two are forced as well. It has then heard a majority without itself.
+    // Start a forced recovery on these two as well. `best` has then received responses from a majority that does not include itself.
     cluster.force(second);
     cluster.force(third);
     cluster.run_for(1_000);
@@ -172,7 +172,7 @@ fn a_copy_at_another_address_dials_no_member() {
     assert!(cluster.world.peers_of(copy).is_empty() && cluster.replica(copy).gossip().is_alone());
 }
 
-/// Lets copies serve twice beside their originals. The world checks each link.
+/// Rehearses a recovery: starts copies of the `originals` twice, while the original cluster keeps serving. The simulator checks that no copy connects to an original.
 fn rehearse(cluster: &mut Cluster, originals: &[usize]) {
     cluster.world.watch.is_unattended = true;
     let copies = cluster.world.clone_hosts(originals);
@@ -200,7 +200,7 @@ fn rehearse(cluster: &mut Cluster, originals: &[usize]) {
         copies.iter().for_each(|at| cluster.world.kill(*at));
     }
 
-    // An earlier failure here would hide whether the world sees the links of the second start.
+    // Assert this only now. An earlier failure would hide whether the simulator detects forbidden connections during the second start.
     for (counts, caveat) in listings {
         assert_eq!(counts, [copies.len(); 2], "a copy names a real member");
         assert_eq!(caveat, Some(Caveat::Unconfirmed));
@@ -285,7 +285,7 @@ fn an_empty_server_at_the_url_of_a_removed_member_stays_out_until_a_tool_adds_it
         cluster.run_for(500);
     }
 
-    // Its name is free and its list has every voter, so only the leader keeps it out.
+    // The server's name is unused and its initial member list has every voter, so only the leader's check can reject it.
     wipe_and_start(&mut cluster, &[at]);
     cluster.run_for(8_000);
     assert_matches!(cluster.replica(at).waiting(), Some(Waiting::Unadmitted(_)));
@@ -318,7 +318,7 @@ fn a_newcomer_stays_unknown_until_its_list_has_every_voter() {
     assert_eq!(cluster.served(added), SAVED);
 }
 
-/// Returns the cluster and an empty server, which has read its list before the first `count` voters moved.
+/// Returns the cluster and an empty server that read its list of members before the first `count` voters changed their addresses.
 fn with_moved_voters(count: usize) -> (Cluster, usize) {
     let mut cluster = supervised();
     let added = cluster.add();
@@ -332,7 +332,7 @@ fn with_moved_voters(count: usize) -> (Cluster, usize) {
     for moved in 0..count {
         let id = cluster.id(moved);
         cluster.stop(moved);
-        // Every other move changes the host name.
+        // Move twice, because only every second move changes the host name.
         (0..2).for_each(|_| cluster.world.hosts[moved].move_away());
         cluster.switch_on(moved);
         let addr = cluster.world.hosts[moved].peer_addr();

@@ -1,4 +1,4 @@
-//! Scenarios in which several teams share a cluster: quotas, and quiet watches beside busy keys.
+//! Scenarios in which several teams share a cluster: prefix quotas, and watches on idle keys while other keys are busy.
 
 use std::assert_matches;
 
@@ -14,7 +14,7 @@ use mokv::proto::etcdserverpb::{self as pb, WatchResponse};
 use mokv::proto::mokv::v1::SetQuotaRequest;
 use mokv::service::{Error, Request};
 
-/// Restarts each member with its quota of the store.
+/// Restarts each member with the store size quota that `quota_bytes` gives for it.
 fn limit(cluster: &mut Cluster, quota_bytes: [Option<usize>; 3]) {
     for (at, quota_bytes) in quota_bytes.into_iter().enumerate() {
         cluster.world.hosts[at].quota_bytes = quota_bytes;
@@ -53,7 +53,7 @@ fn a_full_prefix_stays_full_through_restarts_and_snapshots_until_any_member_dele
     cluster.cut_off(behind, false);
 
     for at in 0..3 {
-        // The member has not caught up when the put arrives.
+        // Restart first, so that the put arrives before the member has caught up.
         cluster.restart(at);
         let refused = result(&mut cluster, at, put("a/3", 400));
         assert_matches!(refused, Err(Error::PrefixQuotaExceeded(_)));
@@ -103,7 +103,7 @@ fn a_put_that_adds_nothing_passes_in_a_batch_that_the_leaders_quota_refuses() {
     }
 }
 
-/// Writes another team's key, and compacts the history. Returns the revision.
+/// Writes a key that the test does not watch, and compacts the history. Returns the compacted revision.
 fn compact_after_other_writes(cluster: &mut Cluster, at: usize) -> i64 {
     (0..3).for_each(|_| cluster.call(at, put("other", 1)));
     let revision = cluster.world.watch.model().revision();
@@ -155,7 +155,7 @@ fn a_quiet_watch_resumes_below_the_leaders_compaction_after_crashes_and_snapshot
     assert!(is_cancelled(&mut cluster, 0, "quiet"), "a client has asked for this compaction");
 }
 
-/// Returns the responses of a stream after the creation of its watch.
+/// Returns the responses on a watch stream that follow the confirmation that its watch was created.
 fn responses(cluster: &Cluster, stream: RequestId) -> Vec<WatchResponse> {
     let replies = cluster.world.sessions.scripted[&stream].iter().skip(1);
     let message = |reply: &Reply| match reply {
@@ -193,7 +193,7 @@ fn the_progress_response_of_a_stop_hides_no_event() {
     let streams = Vec::from_iter((0..16).map(slow));
     cluster.run_for(100);
 
-    // Some clients have not read the first event when the second is written, and none reads at once.
+    // The clients are slow: some have not read the first event when the second is written, and none reads its events immediately.
     (0..2).for_each(|_| cluster.call(0, put("slow", 1)));
     compact_after_other_writes(&mut cluster, 0);
     cluster.world.stop(0);

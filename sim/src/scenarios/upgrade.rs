@@ -1,4 +1,4 @@
-//! Scenarios with an upgrade from the previous release: the way back, and its end.
+//! Scenarios for a rolling upgrade from the previous release: rolling it back, and finalizing it.
 
 use std::assert_matches;
 
@@ -11,7 +11,7 @@ use mokv::types::{Command, Format, Profile, Revision};
 
 const OLD: Format = crate::plan::OLD_FORMAT;
 const NEW: Format = Format::LATEST;
-/// The time after which the leader finishes the upgrade, where it does.
+/// The delay after which the leader finalizes an upgrade automatically, in the tests that enable this. It stands for one day in production.
 const DAY_MS: u64 = 200_000;
 
 #[test]
@@ -41,7 +41,7 @@ fn the_way_back_stays_open_until_a_log_has_the_upgrade() {
     let mut cluster = upgraded(None);
     assert_open(&mut cluster, true);
 
-    // Each member goes back, and then forward again.
+    // Roll each member back to the previous release, and then upgrade each again.
     for (format, at) in [OLD, NEW].into_iter().flat_map(|format| (0..3).map(move |at| (format, at)))
     {
         install(&mut cluster, at, format);
@@ -49,7 +49,7 @@ fn the_way_back_stays_open_until_a_log_has_the_upgrade() {
         assert_open(&mut cluster, true);
     }
 
-    // An upgrade in the log closes the way back before it is committed.
+    // A rollback becomes impossible as soon as the upgrade entry is in a log, even before it is committed.
     cluster.run_for(3_000);
     let leader = cluster.leader();
     ask(&mut cluster, leader);
@@ -87,7 +87,7 @@ fn the_reply_of_a_member_that_has_died_since_does_not_count() {
     assert_matches!(ask(&mut cluster, leader), Finishing::Silent(_));
     cluster.run_for(100);
     cluster.stop(dead);
-    // A machine may also go silent, which the leader cannot notice this soon.
+    // Break the link explicitly. If the machine only went silent, the leader could not notice its death this soon.
     cluster.world.break_link(leader, cluster.id(dead), 0);
     cluster.run_for(200);
     assert_eq!(ask(&mut cluster, leader), Finishing::Silent(vec![cluster.id(dead)]));
@@ -165,14 +165,14 @@ fn an_outdated_member_gets_no_entry_and_no_vote_until_it_is_upgraded() {
     restart_in_generation(&mut cluster, old, Profile::OLDEST_GENERATION - 1);
     let stored = cluster.replica(old).status().last_index;
 
-    // It is alive, so the leader does not remove it.
+    // The outdated member gets no entries, but it is alive, so the leader must not remove it.
     cluster.write(leader, 0);
     cluster.run_for(60_000);
     assert_eq!(cluster.replica(old).status().last_index, stored);
     assert_eq!((cluster.leader(), cluster.voter_count()), (leader, 3));
     assert_eq!(cluster.replica(leader).outdated_servers(), [format!("n{}", old + 1)]);
 
-    // The remaining member has no majority, and must not advise a recovery.
+    // Without the leader, the remaining member has no majority. It must report the outdated peer as the cause, not advise a forced recovery.
     let other = 3 - leader - old;
     cluster.stop(leader);
     cluster.run_for(20_000);
@@ -197,7 +197,7 @@ fn an_outdated_server_joins_once_it_is_upgraded() {
     cluster.run_until("it votes", |cluster| cluster.voters().contains(&added));
 }
 
-/// No server of this release logs a write in the first format, so the log is replayed without a cluster.
+/// No server of this release writes log entries in the first store format, so this test replays such a log directly, without a cluster.
 #[test]
 fn the_history_of_a_log_in_the_first_format_begins_with_its_upgrade() {
     let set = |value: &'static str| Command::Set { key: "a".into(), value: value.into() };
@@ -218,12 +218,12 @@ fn restart_in_generation(cluster: &mut Cluster, at: usize, generation: u32) {
     cluster.run_for(3_000);
 }
 
-/// Returns three members that the previous release has founded, and that all run the new one.
+/// Returns a cluster of three that was bootstrapped by the previous release, and whose members all run the new release now. The upgrade is not finalized yet.
 fn upgraded(finish_after_ms: Option<u64>) -> Cluster {
     upgraded_with(finish_after_ms, |_| {})
 }
 
-/// Returns the same after `change` to the plan.
+/// Like [`upgraded`], but first applies `change` to the plan.
 pub(super) fn upgraded_with(finish_after_ms: Option<u64>, change: fn(&mut Plan)) -> Cluster {
     let mut cluster = Cluster::planned(3, |plan| {
         plan.faults = [Fault::Upgrade].into();
@@ -241,20 +241,20 @@ pub(super) fn upgraded_with(finish_after_ms: Option<u64>, change: fn(&mut Plan))
     cluster
 }
 
-/// Restarts a server with the release of a format.
+/// Restarts a server with the release whose latest store format is `format`.
 fn install(cluster: &mut Cluster, at: usize, format: Format) {
     cluster.world.hosts[at].pinned_format = Some(format);
     cluster.restart(at);
     cluster.run_until("it serves", |cluster| cluster.replica(at).is_serving());
 }
 
-/// Asks a server once to finish the upgrade.
+/// Sends a server a single request to finalize the upgrade, and returns the status.
 fn ask(cluster: &mut Cluster, at: usize) -> Finishing {
     cluster.world.rollout = crate::world::Rollout::MayFinish;
     cluster.tell(at, |replica, now_ms| replica.finish_upgrade(now_ms))
 }
 
-/// Repeats the request until the server has the latest format.
+/// Repeats the request to finalize the upgrade until the server at `at` uses the latest format.
 pub(super) fn finish_without_waiting(cluster: &mut Cluster, at: usize) {
     let is_done = |_| {
         cluster.run_for(20);

@@ -1,5 +1,4 @@
-//! Scenarios in which a machine boots without its volume, and later with it. No operator starts a server that has
-//! exited with success.
+//! Scenarios in which a machine boots without its data volume, and later with it again. If a server exits successfully, no operator restarts it.
 
 use super::cluster::{Cluster, DEAD_AFTER_MS};
 use super::recovery::SAVED;
@@ -7,7 +6,7 @@ use crate::disk::Image;
 use crate::plan::Founding;
 use mokv::types::NodeId;
 
-/// The files of a server, while they are not mounted.
+/// An unmounted volume: the files of a server, and that server's id.
 struct Volume(Image, NodeId);
 
 impl Cluster {
@@ -25,14 +24,14 @@ impl Cluster {
         volume
     }
 
-    /// Starts a machine that has an empty directory with these files.
+    /// Mounts a volume on a machine whose directory is empty, and starts the server.
     fn boot_with(&mut self, at: usize, Volume(image, id): Volume) {
         self.world.hosts[at].disk.paste(&image);
         self.world.hosts[at].identity = Some(id);
         self.start(at);
     }
 
-    /// Lets an empty server replace the member of a machine, and returns the files of that member.
+    /// Restarts a machine without its volume, so that an empty server replaces its member. Returns the volume.
     fn boot_without_volume(&mut self, at: usize) -> Volume {
         let volume = self.unmount(at);
         self.start(at);
@@ -58,7 +57,7 @@ impl Cluster {
         self.until_removed(id);
     }
 
-    /// Starts a machine with the files of a removed server, and returns whether it serves again by itself.
+    /// Starts a machine with the volume of a removed server, and returns whether it serves again without an operator.
     fn returns_with(&mut self, at: usize, volume: Volume) -> bool {
         let old = volume.1;
         self.boot_with(at, volume);
@@ -83,7 +82,7 @@ fn a_member_serves_again_after_each_start_without_its_volume() {
         let root_disk = cluster.unmount(0);
         assert!(cluster.returns_with(0, volume), "{founding:?}");
 
-        // The second time, the root disk has the files of the first replacement.
+        // At the second boot without the volume, the root disk still has the files of the first replacement.
         let volume = cluster.unmount(0);
         assert!(cluster.returns_with(0, root_disk), "{founding:?}");
         cluster.unmount(0);
@@ -153,7 +152,7 @@ fn a_member_returns_after_the_timeout_has_removed_its_replacement_but_not_after_
             cluster.remove_dead(replacement);
         }
 
-        // No process that has seen the replacement is left.
+        // Restart all servers, so that none still has the replacement in memory.
         for at in 0..3 {
             cluster.restart(at);
             cluster.served(at);

@@ -1,4 +1,4 @@
-//! Scenarios in which one request takes a server longer than an election timeout.
+//! Scenarios in which a single request keeps a server busy for longer than an election timeout.
 
 use super::cluster::Cluster;
 use crate::rpc::Rpc;
@@ -6,12 +6,12 @@ use mokv::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest};
 use mokv::service::Request;
 
 const KEYS: u64 = 1_000;
-/// At this speed, the delete of all keys takes a second.
+/// The simulated processing time per key, in µs. At this speed, deleting all keys takes one second.
 const WORK_US: u64 = 1_000;
 
-/// Returns a cluster with the keys, and its leader.
+/// Returns a cluster that has `KEYS` keys, and its leader.
 fn filled() -> (Cluster, usize) {
-    // A page of a hash has a thousand keys, which also takes a second at this speed.
+    // Postpone the periodic hash check. It hashes a thousand keys per page, which would also take a second at this speed.
     let mut cluster = Cluster::planned(3, |plan| plan.check_interval_ms = 600_000).settle();
     let leader = cluster.leader();
     for number in 0..KEYS {
@@ -47,7 +47,7 @@ fn no_shard_answers_with_a_part_of_a_delete() {
     let delete = cluster.world.open(leader, Rpc::new(0, delete_all()));
     cluster.step_until(|cluster| cluster.replica(leader).store().is_paused());
 
-    // The server compares each shard with the store when it gets a group.
+    // Send gets during the delete. For each group of gets, the simulated server compares the shard with the store.
     let get = |number| {
         let key = format!("many/{number}").into();
         let request =

@@ -1,21 +1,16 @@
-//! Checks that every gap in the log can be filled by a write.
+//! Checks that every gap in the reconstructed log can be explained by an indeterminate write.
 //!
-//! An answer with revision 5 proves that four writes precede it. If one of them is unknown, it must
-//! be a write whose answer was lost and whose value no read found. Such a write fits a gap unless
-//! it was called after the gap had passed, or unless a read shows that its key did not change at
-//! that revision. Each write fills one gap only.
+//! A response with revision 5 proves that every earlier revision exists. A *gap* is such a revision whose write is not known. It must belong to an *indeterminate* write: one whose response was lost and whose value no read returned. Such a write fits a gap unless it was invoked after that revision already existed, or a read shows that its key did not change at that revision. Each write can fill only one gap.
 //!
 //! ```text
 //!   revision    4         5         6         7
 //!            | k1=20 |   gap   | k2=8  |   gap   | ...
 //!                ^         \              |
-//!   read of k1 = 20 at      \             |   lost: set k1=21   fits neither: k1 was still 20
-//!   moment 8 ---+            +------------+-- lost: set k3=5    fits the first
+//!   read of k1 = 20 at      \             |   indeterminate: set k1=21   fits neither: k1 stayed 20
+//!   point 8 ----+            +------------+-- indeterminate: set k3=5    fits the first gap
 //! ```
 //!
-//! This finds a write that took effect twice, even with the same value: it occupies a second
-//! revision, for which no write is left. Filling all gaps at once is a matching in a bipartite
-//! graph, found by augmenting paths (Kuhn 1955).
+//! This check detects a write that took effect twice, even with the same value: the duplicate occupies a second revision, for which no write is left. Filling all gaps at once is a matching problem in a bipartite graph, which is solved with augmenting paths (Kuhn 1955).
 
 use std::collections::BTreeMap;
 
@@ -26,11 +21,10 @@ use super::log::{Log, effect};
 use super::revisions::Moments;
 use super::{Kind, Violation};
 
-/// The most pairs of a gap and a write that are compared. With more pairs, gaps are not checked. A
-/// run that loses a tenth of 5,000 writes stays below this limit.
+/// Upper limit for the number of gaps times the number of indeterminate writes. Above it, the check is skipped because it would take too long. A run in which a tenth of 5,000 writes are indeterminate stays below this limit.
 const MAX_PAIRS: usize = 1_000_000;
 
-/// Checks that different writes can fill all gaps.
+/// Checks that each gap can be assigned its own indeterminate write.
 pub(super) fn check(history: &History, log: &Log, moments: &Moments) -> Result<(), Violation> {
     let gaps: Vec<_> = log.gaps().collect();
     let lost = lost_writes(history, log, moments);
@@ -38,10 +32,12 @@ pub(super) fn check(history: &History, log: &Log, moments: &Moments) -> Result<(
     if gaps.len() * lost_count > MAX_PAIRS {
         return Ok(());
     }
+
     let held = Held::of(history, log, moments, &lost);
     let fitting =
         gaps.iter().map(|gap| fitting_writes(*gap, *gap < history.upgraded_at, &lost, log, &held));
     let mut matching = Matching::new(fitting.collect(), lost_count);
+
     for (at, gap) in gaps.iter().enumerate() {
         if !matching.fill(at) {
             let what = format!(
@@ -58,20 +54,20 @@ pub(super) fn check(history: &History, log: &Log, moments: &Moments) -> Result<(
     Ok(())
 }
 
-/// The lost writes of each key. `None` stands for the keys of transactions.
+/// The indeterminate writes, grouped by key. Transactions have no single key and are under `None`.
 type Lost = BTreeMap<Option<Key>, Vec<LostWrite>>;
 
 /// A write that may have taken effect, but is not known to have.
 struct LostWrite {
-    /// Its index among all lost writes.
+    /// The index of this write among all indeterminate writes.
     number: usize,
-    /// The greatest revision that was known to have passed when it was called.
+    /// The highest revision that was known to exist when the write was invoked. The write can only have a higher one.
     floor: Revision,
     called_us: u64,
     is_delete: bool,
 }
 
-/// Returns the lost writes of each key, in the order of their calls; their floors ascend.
+/// Returns the indeterminate writes of each key in invocation order, which also sorts them by `floor`.
 fn lost_writes(history: &History, log: &Log, moments: &Moments) -> Lost {
     let mut lost = Lost::new();
     let mut number = 0;
@@ -89,8 +85,9 @@ fn lost_writes(history: &History, log: &Log, moments: &Moments) -> Lost {
     lost
 }
 
-/// Returns the numbers of the lost writes that fit a gap. If `counts_all`, a delete of a missing
-/// key has a revision.
+/// Returns the numbers of the indeterminate writes that could have the revision `gap`.
+///
+/// `counts_all` is true for gaps before the format upgrade, where even a delete of a missing key consumed a revision.
 fn fitting_writes(
     gap: Revision,
     counts_all: bool,
@@ -105,11 +102,13 @@ fn fitting_writes(
             fitting.extend(called_before.map(|write| write.number));
             continue;
         };
+
         let before = (*key, log.last_write(*key, gap).unwrap_or_default());
         let held_until = |until: &BTreeMap<_, _>| until.get(&before).is_some_and(|at| *at >= gap);
         let has_value = held_until(&held.present);
         let is_absent = held_until(&held.absent);
-        // A delete needs a value: that of the last known write, or of a lost one.
+
+        // A delete consumes a revision only if the key exists, which requires that the last known write of the key was a set, or that an indeterminate set came before.
         let is_lost_set = |write: &LostWrite| !write.is_delete && write.floor < gap;
         let may_exist = log.is_set_before(*key, gap) || writes.iter().any(is_lost_set);
         let free = called_before.filter(|write| match write.is_delete {
@@ -121,13 +120,12 @@ fn fitting_writes(
     fitting
 }
 
-/// For each known write, by key and revision: the latest moment at which a read still saw its
-/// effect. Revision 0 stands for the empty map.
+/// Records how long each known write stayed visible: maps its key and revision to the latest linearization point at which a read still observed its effect. No other write of that key can lie in between. Revision 0 stands for the initial, empty map.
 #[derive(Default)]
 struct Held {
-    /// For `Set`s.
+    /// The last point at which a read returned the value of a `Set`.
     present: BTreeMap<(Key, Revision), Revision>,
-    /// For deletes and the empty map, where no other delete can explain that the key was missing.
+    /// The last point at which a read found the key missing after a delete, or since the start. Reads that another delete could explain are left out.
     absent: BTreeMap<(Key, Revision), Revision>,
 }
 
@@ -155,6 +153,7 @@ impl Held {
                     }
                 }
             };
+
             if let Return::Listed(listed) = answer {
                 log.keys().for_each(|key| see(key, listed.get(&key).map(|(_, set)| *set)));
             } else if let (Call::Get { key }, Return::Read(found)) = (&operation.call, answer) {
@@ -165,15 +164,15 @@ impl Held {
     }
 }
 
+/// Records that the effect of `write` was still visible at `moment`.
 fn hold(until: &mut BTreeMap<(Key, Revision), Revision>, write: (Key, Revision), moment: Revision) {
     let until = until.entry(write).or_insert(moment);
     *until = moment.max(*until);
 }
 
-/// Upper bounds for the moments of operations.
+/// Upper bounds for linearization points: an operation must take effect before every write that was invoked after the operation completed.
 struct Ceilings {
-    /// For every known write: the time of its call, and the least revision of all writes that were
-    /// called then or later. Ascending.
+    /// One element for each write with a known revision, sorted by time: its invocation time, and the lowest revision among all writes invoked at that time or later.
     least_from: Vec<(u64, Revision)>,
 }
 
@@ -188,20 +187,20 @@ impl Ceilings {
         Ceilings { least_from }
     }
 
-    /// Returns the least revision of all writes that were called after `answered_us`.
+    /// Returns the lowest revision among the writes that were invoked after `answered_us`.
     fn of_answer(&self, answered_us: u64) -> Revision {
         let after = self.least_from.partition_point(|(called_us, _)| *called_us <= answered_us);
         self.least_from.get(after).map_or(Revision(u64::MAX), |(_, revision)| *revision)
     }
 }
 
-/// Returns the operation with the earliest moment at or after `gap`.
+/// Returns the operation with the earliest linearization point at or after `gap`. That operation proves that the revision exists.
 fn first_at_or_after(history: &History, moments: &Moments, gap: Revision) -> Option<usize> {
     let shown = (0..history.operations.len()).filter_map(|id| Some((moments.earliest[id]?, id)));
     shown.filter(|(moment, _)| *moment >= gap).min().map(|(_, id)| id)
 }
 
-/// A matching of gaps and writes.
+/// A bipartite matching that assigns indeterminate writes to gaps.
 struct Matching {
     /// For every gap, the writes that fit it.
     fitting: Vec<Vec<usize>>,
@@ -217,9 +216,9 @@ impl Matching {
         Matching { fitting, filled: vec![None; writes], filler }
     }
 
-    /// Finds a write for `gap`, and reassigns the writes of other gaps if necessary.
+    /// Assigns a write to `gap`, and reassigns the writes of other gaps if necessary. Returns false if no assignment exists.
     fn fill(&mut self, gap: usize) -> bool {
-        // Breadth first: each write that was reached, with the gap that it would fill.
+        // Breadth-first search for an augmenting path. Maps each visited write to the gap that it would move to.
         let mut would_fill: BTreeMap<usize, usize> = BTreeMap::new();
         let mut waiting = vec![gap];
         let mut next = 0;
@@ -242,7 +241,7 @@ impl Matching {
         false
     }
 
-    /// Assigns `write` to the gap that it would fill, this gap's previous write to its own, etc.
+    /// Applies the augmenting path that ends in the unassigned `write`. Each write on the path moves to its gap in `would_fill`, which frees the previous write of that gap for the next move.
     fn reassign(&mut self, mut write: usize, would_fill: &BTreeMap<usize, usize>) {
         loop {
             let gap = would_fill[&write];

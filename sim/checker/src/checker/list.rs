@@ -1,16 +1,15 @@
-//! Checks that each `List` returned the whole map as it was at one moment.
+//! Checks that each `List` operation returned a consistent snapshot: the whole map as it was at a single linearization point.
 //!
 //! ```text
-//!   moment    1    2    3    4    5    6
-//!   k1        [----a----)[----------b------      listed as a: moments 1 to 2
-//!   k2             [-----------c------)[---      listed as c: moments 2 to 5
-//!   k3        -----------------[----d------      not listed:  moments up to 3
+//!   point     1    2    3    4    5    6
+//!   k1        [----a----)[----------b------      listed as a: points 1 to 2
+//!   k2             [-----------c------)[---      listed as c: points 2 to 5
+//!   k3        -----------------[----d------      not listed:  points up to 3
 //!                  ^^
-//!                  all three hold at moment 2 only
+//!                  only point 2 fits all three keys
 //! ```
 //!
-//! Each key can only raise the least possible moment. The earliest moment that fits all keys is
-//! thus a fixed point, found by iterating over the keys until none raises it.
+//! Each key can only raise the lower bound for the point. So the check iterates over the keys until none raises the bound, which yields the earliest point that fits all keys.
 
 use std::collections::BTreeMap;
 
@@ -19,8 +18,7 @@ use mokv::types::Revision;
 
 use super::log::Log;
 
-/// Returns the first moment, at or after `floor`, at which the map may have equalled `listed`.
-/// Otherwise returns a key that fits no moment at which the others fit.
+/// Returns the earliest linearization point, at or after `floor`, at which the map may have equalled `listed`. If there is no such point, the error is a key whose listed state conflicts with that of the other keys.
 pub(super) fn first_moment_of(
     log: &Log,
     listed: &BTreeMap<Key, (Value, Revision)>,

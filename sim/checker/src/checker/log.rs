@@ -1,4 +1,4 @@
-//! Reconstructs the log from the answers: which write has which revision.
+//! Reconstructs the order of writes from the responses in a history: which write has which revision.
 //!
 //! ```text
 //!   revision     1          2          3          4          5          6 ..
@@ -6,14 +6,11 @@
 //!            | set k1=7 | set k2=9 |   gap    | del k1   | set k1=8 |  beyond
 //!            +----------+----------+----------+----------+----------+ - - - -
 //!   known by   its own    a read of             its own    a list
-//!              answer     k2, as the            answer     of all keys
-//!                         set was lost
+//!              response   k2; the set's         response   of all keys
+//!                         response was lost
 //! ```
 //!
-//! The revision of a write is known from its own answer or, if that was lost, from any read that
-//! found its value: each value is written only once. Every revision belongs to a write that a
-//! client sent, but for revision 1, that of the empty store. A gap is a write whose answer was lost
-//! and whose effect no read found. More such writes may follow the last known revision.
+//! The revision of a write is known from its own response. If that was lost, any read that returned the written value gives the revision, because each value is written only once. Every revision belongs to a client's write, except revision 1, which is the empty store. A *gap* is a revision whose write got no response and was not observed by any read. More such writes may follow the last known revision.
 
 use std::collections::BTreeMap;
 
@@ -22,10 +19,10 @@ use mokv::types::Revision;
 
 use super::{Kind, Violation};
 
-/// The part of the log that a history determines.
+/// The order of writes, as far as the responses in a history reveal it.
 #[derive(Debug)]
 pub(super) struct Log {
-    /// The write of each revision. Revision 0 and gaps have none. The last one is not a gap.
+    /// The operation that wrote each revision, indexed by revision. `None` for revision 0 and for gaps. The log never ends in a gap.
     writes: Vec<Option<usize>>,
     /// The revision of each operation, if it is a write that is known to have taken effect.
     revisions: Vec<Option<Revision>>,
@@ -36,26 +33,26 @@ pub(super) struct Log {
 /// The known writes of one key.
 #[derive(Debug, Default)]
 struct KeyLog {
-    /// Its writes with known revisions, in order, each with the value after it.
+    /// The writes whose revisions are known, in revision order, each with the key's value afterwards.
     writes: Vec<(Revision, Option<Value>)>,
-    /// The call time of the first delete that may have taken effect, but is not known to have.
+    /// The invocation time of the first indeterminate delete: one that may or may not have taken effect.
     unknown_delete_us: Option<u64>,
 }
 
-/// A value with its revision, found by a read.
+/// A value and its revision, as returned by a read.
 #[derive(Clone, Copy, Debug)]
 struct Sighting {
     key: Key,
     value: Value,
     revision: Revision,
-    /// The operation that read it.
+    /// The index of the read in the history.
     reader: usize,
-    /// The time of the read's answer.
+    /// The time at which the read completed.
     at_us: u64,
 }
 
 impl Log {
-    /// Assigns a revision to each write where one is known.
+    /// Reconstructs the log of `history`. Fails if a read returned a value that no write explains, or if the reported revisions contradict each other.
     pub(super) fn of(history: &History) -> Result<Log, Violation> {
         let writers = writers(history);
         let mut revisions = vec![None; history.operations.len()];
@@ -64,6 +61,8 @@ impl Log {
                 revisions[id] = Some(*revision);
             }
         }
+
+        // A read also reveals the revision of a write whose own response was lost.
         for sighting in sightings(history) {
             let writer = sighting.writer(history, &writers)?;
             let placed = *revisions[writer].get_or_insert(sighting.revision);
@@ -77,6 +76,7 @@ impl Log {
                 return Err(Violation::new(Kind::Numbering, what, history, ids));
             }
         }
+
         let writes = by_revision(history, &revisions)?;
         let mut log = Log { writes, revisions, keys: BTreeMap::new() };
         log.fill_keys(history);
@@ -114,8 +114,7 @@ impl Log {
         self.keys.keys().copied()
     }
 
-    /// Returns the revisions, up to the last known one, whose writes are unknown. Revision 1 needs
-    /// no write: it is that of the empty store.
+    /// Returns the revisions, up to the last known one, whose writes are unknown. Revision 1 is the empty store and needs no write.
     pub(super) fn gaps(&self) -> impl Iterator<Item = Revision> {
         let numbered = (0..).zip(&self.writes).skip(2);
         numbered.filter(|(_, write)| write.is_none()).map(|(revision, _)| Revision(revision))
@@ -142,9 +141,9 @@ impl Log {
         writes[..next].last().is_some_and(|(_, after)| after.is_some())
     }
 
-    /// Returns the first moment, at or after `floor`, at which `key` may have held `found`, or
-    /// `None`. A moment is named by the last revision before it. `answered_us` is the time of the
-    /// read's answer.
+    /// Returns the earliest linearization point, at or after `floor`, at which a read of `key` could have returned `found`, or `None` if there is no such point.
+    ///
+    /// A point is identified by the last revision before it. `found` is the revision of the returned value, or `None` if the key was missing. `answered_us` is the time at which the read completed.
     pub(super) fn first_moment_of(
         &self,
         key: Key,
@@ -162,6 +161,7 @@ impl Log {
         }
     }
 
+    /// Returns the earliest linearization point, at or after `floor`, at which `key` may have been missing: after a known delete, or in a gap that an indeterminate delete could fill.
     fn first_moment_without(
         &self,
         key: Key,
@@ -171,8 +171,10 @@ impl Log {
         let Some(KeyLog { writes, unknown_delete_us }) = self.keys.get(&key) else {
             return Some(floor);
         };
+
         let before = writes.partition_point(|(at, _)| *at <= floor);
         let may_be_deleted = unknown_delete_us.is_some_and(|called_us| called_us <= answered_us);
+
         let mut moment = floor;
         let mut held = before.checked_sub(1).map(|last| writes[last]);
         let mut later = writes[before..].iter();
@@ -204,7 +206,7 @@ pub(super) fn effect(call: &Call) -> Option<(Key, Option<Value>)> {
     }
 }
 
-/// Returns the `Set` of every value.
+/// Maps each value to the `Set` operation that wrote it.
 fn writers(history: &History) -> BTreeMap<Value, usize> {
     let mut writers = BTreeMap::new();
     for (id, operation) in history.operations.iter().enumerate() {
@@ -216,7 +218,7 @@ fn writers(history: &History) -> BTreeMap<Value, usize> {
     writers
 }
 
-/// Returns all values that reads found, including stale reads.
+/// Returns every value that a read returned, including stale reads.
 fn sightings(history: &History) -> impl Iterator<Item = Sighting> {
     history.operations.iter().enumerate().flat_map(|(reader, operation)| {
         let answer = operation.answer();
@@ -231,7 +233,7 @@ fn sightings(history: &History) -> impl Iterator<Item = Sighting> {
     })
 }
 
-/// Returns the values that a read found.
+/// Returns the key, value and revision of each entry that `operation` read.
 fn found(operation: &Operation) -> Vec<(Key, Value, Revision)> {
     match operation.answer() {
         Some((_, Return::Read(Some((value, revision))))) => {
@@ -253,7 +255,7 @@ fn first_reader(history: &History, value: Value) -> Option<usize> {
 }
 
 impl Sighting {
-    /// Returns the `Set` that wrote this value, if this read can have seen it.
+    /// Returns the `Set` that wrote this value. Fails if there is none, or if the read cannot have observed that `Set`.
     fn writer(
         &self,
         history: &History,

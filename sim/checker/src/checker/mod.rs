@@ -1,33 +1,23 @@
 //! Checks that a history is linearizable.
 //!
-//! Linearizability (Herlihy and Wing, "Linearizability", 1990): every operation must appear to take
-//! effect at one moment between its call and its answer. Deciding this is NP-complete in general
-//! (Gibbons and Korach 1997). mökv returns more than a plain register: the revision of each write,
-//! which is its position in the log, and the revision of each value that a read finds. Two
-//! independent checks use this:
+//! A history is linearizable if every operation appears to take effect atomically at one instant between its invocation and its completion, its *linearization point* (Herlihy and Wing, "Linearizability", 1990). Deciding this is NP-complete in general (Gibbons and Korach 1997). But mökv returns more than a plain register does: the revision of each write, which is its position in the log, and the revision of each value that a read returns. Two independent checks use this:
 //!
 //! ```text
-//!  history ──> log        assigns revisions to writes, from answers and reads        log.rs
-//!               |          fails: two writes of one revision, a value without a write ..
+//!  history ──> log        assigns revisions to writes, from responses and reads      log.rs
+//!               |          rejects duplicate revisions, and values without a write
 //!               v
 //!              revisions  the real-time order of all operations on all keys agrees   revisions.rs
-//!               |          with the log; a List matches one moment; O(n log n)        list.rs
+//!               |          with the log; a List is a snapshot; O(n log n)             list.rs
 //!               v
-//!              gaps       each unknown revision can be a write whose answer was lost gaps.rs
+//!              gaps       an indeterminate write explains each unknown revision      gaps.rs
 //!
-//!          ──> register   per key, without revisions: is there an order of calls     projection.rs
-//!                          that explains the values? Wing & Gong's search            register.rs
+//!          ──> register   per key, without revisions: is there an order of the       projection.rs
+//!                          operations that explains the values? Wing & Gong's search register.rs
 //! ```
 //!
-//! A stale read has no position in either order. It must return a value with the revision of its
-//! write, as `log` requires of every read, and the write must neither have failed nor come later.
-//! Later operations must see the write that a stale read found, because it was committed.
+//! A stale read has no position in either order. Like every read, it must return a value together with the revision of its write, and that write must neither have failed nor have been invoked later. A write that a stale read observed is committed, so later operations must see it.
 //!
-//! The checker has no false positives: every violation is a bug. The first check is complete if the
-//! outcome of every write is known. For writes of unknown outcome, the search decides for each key
-//! whether lost deletes can explain missing values, and `gaps` whether each revision has a write.
-//! The checker does not notice if both need the same lost write, or several keys of a list do. For
-//! this reason it accepts about 40 of 30,000 histories that were corrupted for the tests.
+//! The checker has no false positives: every violation is a bug. The first check is complete if no write is *indeterminate* (has an unknown outcome). With such writes, the search decides for each key whether indeterminate deletes can explain missing values, and `gaps` decides whether each revision has a write. The checker does not notice if both explanations, or several keys of a list, need the same indeterminate write. For this reason it accepts about 40 of the 30,000 histories that were corrupted for the tests.
 
 mod gaps;
 mod list;
@@ -47,31 +37,30 @@ use self::log::Log;
 use self::projection::Projection;
 use self::register::Verdict;
 
-/// The most steps of one key that are searched. A key with more steps is checked by revisions only.
-/// That accepts missing values that only a delete of unknown outcome could explain.
+/// Keys with more operations than this skip the register search and are checked by revisions only. That check is weaker: it accepts any missing value that an indeterminate delete could explain.
 const MAX_SEARCHED_STEPS: usize = 10_000;
 
 /// The reason why a history is not linearizable, or could not be decided.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub struct Violation {
-    /// The kind of the contradiction.
+    /// The kind of anomaly.
     pub kind: Kind,
-    /// The contradiction in one sentence.
+    /// A one-sentence description of the anomaly.
     pub explanation: String,
-    /// The operations that suffice to show it, in the order of their calls.
+    /// The operations that demonstrate the anomaly, in invocation order.
     pub operations: Vec<Operation>,
 }
 
-/// The kinds of contradictions in a history.
+/// The kinds of anomalies that the checker reports.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Kind {
-    /// A read found a value that no write can have written there.
+    /// A read returned a value that no write can have stored under that key.
     Phantom,
-    /// The revisions of the writes are not 1, 2, 3 and so on.
+    /// The revisions of the writes are duplicated or inconsistent, or skip a number that no write explains.
     Numbering,
-    /// An operation misses an effect from before its call, or sees one from after its answer.
+    /// An operation missed a write that completed before its invocation, or observed one that was invoked after its completion.
     RealTime,
-    /// A `List` does not match the map at any single moment.
+    /// A `List` is not a consistent snapshot: it does not match the map at any single point in time.
     List,
     /// No order of the operations on this key explains the values that were read.
     Register(Key),
@@ -82,7 +71,7 @@ pub enum Kind {
 /// Checks that `history` is linearizable, and that its stale reads return committed values.
 ///
 /// # Errors
-/// Returns the first contradiction. If a search exceeded its limit and nothing else is wrong,
+/// Returns the first anomaly. If a search exceeded its limit and nothing else is wrong,
 /// returns [`Kind::Undecided`].
 ///
 /// # Panics
@@ -91,6 +80,7 @@ pub fn check(history: &History) -> Result<(), Violation> {
     let log = Log::of(history)?;
     let moments = revisions::check(history, &log)?;
     gaps::check(history, &log, &moments)?;
+
     let mut undecided = None;
     for projection in Projection::of_all_keys(history, &log) {
         if projection.steps.len() > MAX_SEARCHED_STEPS {
@@ -114,7 +104,7 @@ fn gave_up(key: Key) -> Violation {
 }
 
 impl Violation {
-    /// Creates a violation that shows some operations of `history`.
+    /// Creates a violation that lists the operations of `history` with the indexes `ids`.
     fn new(kind: Kind, explanation: String, history: &History, mut ids: Vec<usize>) -> Violation {
         ids.sort_unstable();
         ids.dedup();

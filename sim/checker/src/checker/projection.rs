@@ -1,22 +1,17 @@
-//! Extracts the operations on one key for the search. Linearizability is local, so each key can be
-//! searched alone (Herlihy and Wing 1990, §3.1; Lowe 2017).
+//! Projects a history onto a single key, as input for the register search. Linearizability is a local property, so each key can be searched alone (Herlihy and Wing 1990, §3.1; Lowe 2017).
 //!
 //! ```text
-//!   operation           input of the search
-//!   set, delete, get    a step, from its call to its answer
-//!   list                a read of each key, from its call to its answer
-//!   not done            nothing
-//!   stale get           nothing: it has no position in the order
-//!   unknown set         a step that ends when the first read that found its value was answered;
-//!                       nothing, if no read did
-//!   unknown delete      one of several deletes, each usable once, at any time after its call
+//!   operation              input of the search
+//!   set, delete, get       a step, from its invocation to its completion
+//!   list                   a read of each key, from its invocation to its completion
+//!   failed (not done)      nothing
+//!   stale get              nothing: it has no position in the order
+//!   indeterminate set      a step that ends when the first read of its value completes;
+//!                          nothing, if no read returned the value
+//!   indeterminate delete   one of a pool of deletes, each usable once after its invocation
 //! ```
 //!
-//! The last two rows keep the search small. A textbook search lets each unknown write end at
-//! infinity. The result is the same. A set that no read found can be left out, because no read came
-//! between it and the next write. A set that a read found took effect before that read was
-//! answered. An unknown delete is needed only just before a read that finds nothing. As it has no
-//! end, all unknown deletes that have been called are interchangeable.
+//! The last two rows keep the search small. A textbook search lets each indeterminate write complete at infinity, with the same result. A set that no read observed can be left out, because no read came between it and the next write. A set that a read observed took effect before that read completed. An indeterminate delete is needed only just before a read that finds the key missing. Such deletes never complete, so all that have been invoked by then are interchangeable.
 
 use std::collections::BTreeMap;
 
@@ -25,27 +20,27 @@ use mokv::types::Revision;
 
 use super::log::{Log, effect};
 
-/// The history of one register.
+/// The operations on one key, viewed as the history of a single register.
 #[derive(Clone, Debug)]
 pub(super) struct Projection {
     /// The register's key.
     pub(super) key: Key,
     /// The operations that must be ordered.
     pub(super) steps: Vec<Step>,
-    /// The call times of the deletes that may or may not take effect, ascending.
+    /// The invocation times of the indeterminate deletes, which may or may not take effect, in ascending order.
     pub(super) unknown_deletes_us: Vec<u64>,
 }
 
-/// An operation on one register that must take effect between its call and its answer.
+/// An operation on one register that must take effect between its invocation and its completion.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Step {
     /// The index of the operation in the history.
     pub(super) id: usize,
-    /// Its effect on the register.
+    /// The effect of the operation on the register.
     pub(super) effect: Effect,
-    /// The time of its call.
+    /// The time at which the operation was invoked.
     pub(super) called_us: u64,
-    /// The time by which it took effect.
+    /// The time by which the operation must have taken effect.
     pub(super) answered_us: u64,
 }
 
@@ -56,20 +51,21 @@ pub(super) enum Effect {
     Write {
         /// The value afterwards; `None` after a delete.
         after: Option<Value>,
-        /// Its revision. The search tries writes in this order; the verdict does not depend on it.
+        /// The revision of the write. The search tries writes in revision order to save time; its result does not depend on that order.
         revision: Revision,
     },
-    /// A read that finds this value.
+    /// A read that returned this value.
     Read(Option<Value>),
 }
 
 impl Projection {
-    /// Returns the projections on all keys that were written.
+    /// Returns one projection for each key that was written.
     pub(super) fn of_all_keys(history: &History, log: &Log) -> Vec<Projection> {
         let empty = |key| Projection { key, steps: Vec::new(), unknown_deletes_us: Vec::new() };
         let mut projections: BTreeMap<Key, Projection> =
             log.keys().map(|key| (key, empty(key))).collect();
         let found_us = first_found_us(history);
+
         for (id, operation) in history.operations.iter().enumerate() {
             let called_us = operation.invoked_us;
             let value_of = |found: Option<&(Value, Revision)>| found.map(|(value, _)| *value);
@@ -122,9 +118,9 @@ impl Projection {
         self.steps.push(Step { id, effect: Effect::Read(found), called_us, answered_us });
     }
 
-    /// Returns the projection with only the steps that are `kept`, and the writes that the kept
-    /// reads need. If this part has no order, the whole has none: removing a read, or a write that
-    /// no read found, leaves every valid order valid.
+    /// Returns a projection with only the steps whose index satisfies `kept`, plus the writes that the kept reads observed.
+    ///
+    /// If the result is not linearizable, then neither is the whole projection: removing a read, or a write that no read observed, leaves every valid order valid.
     pub(super) fn reduced_to(&self, kept: impl Fn(usize) -> bool) -> Projection {
         let steps = self.steps.iter().enumerate();
         let reads = steps.clone().filter_map(|(at, step)| match step.effect {
@@ -133,10 +129,12 @@ impl Projection {
         });
         let mut found: Vec<_> = reads.collect();
         found.sort_unstable();
+
         let is_needed = |step: &Step| match step.effect {
             Effect::Write { after, .. } => found.binary_search(&after).is_ok(),
             Effect::Read(_) => false,
         };
+
         let steps = steps.filter(|(at, step)| kept(*at) || is_needed(step));
         Projection {
             key: self.key,
@@ -146,7 +144,7 @@ impl Projection {
     }
 }
 
-/// Returns, for each value, when the first linearizable read that found it was answered.
+/// Returns, for each value, the completion time of the first linearizable read that returned it.
 fn first_found_us(history: &History) -> BTreeMap<Value, u64> {
     let mut first: BTreeMap<Value, u64> = BTreeMap::new();
     let mut note = |value: Value, at_us: u64| {

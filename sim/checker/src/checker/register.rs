@@ -1,26 +1,18 @@
-//! Wing & Gong's search for an order of one register's operations, with Lowe's improvements.
+//! Searches for a linearization of one register's operations, using Wing & Gong's algorithm with Lowe's improvements.
 //!
-//! Calls and answers form a doubly linked list in the order of time. Any step that is called before
-//! the first answer in the list may take effect next. The search removes its call and its answer
-//! from the list and continues. If the list is empty, an order was found. If no step fits, it
-//! backtracks.
+//! Invocations and completions form a doubly linked list in time order. Any step that is invoked before the first completion in the list may take effect next. The search *lifts* that step, which removes its invocation and completion from the list, and continues. An empty list means that a linearization was found. If no step fits, the search backtracks.
 //!
 //! ```text
-//!   list     call a   call b   answer b   call c   answer a   answer c
-//!            |------ may be next ------|
-//!                              ^ the frontier: all steps that were answered before it are ordered
+//!   list     invoke a   invoke b   complete b   invoke c   complete a   complete c
+//!            |-- may be next --|   ^ the frontier: all steps that completed before it are ordered
 //!
-//!   choose b:  call a   call c   answer a   answer c         frontier moves to answer a
+//!   choose b:  invoke a   invoke c   complete a   complete c     the frontier moves to complete a
 //! ```
 //!
-//! - No configuration is searched twice (Lowe 2017). A configuration consists of the frontier, the
-//!   ordered steps whose answers lie beyond it, and the value.
-//! - No value is written twice. So a value is not overwritten while a read of it is not ordered
-//!   yet, and a read that fits is ordered at once.
-//! - Writes are tried in the order of their revisions. A linearizable history then needs hardly any
-//!   backtracking. The verdict is the same in any order.
-//! - Each delete of unknown outcome explains one read that finds nothing (`projection.rs`). An
-//!   order that uses fewer of them is better.
+//! - No configuration is searched twice (Lowe 2017). A configuration consists of the frontier, the ordered steps that complete after it, and the register's value.
+//! - No value is written twice. So the search never overwrites a value that still has unordered reads, and it orders a matching read immediately.
+//! - Writes are tried in revision order, so that a linearizable history needs hardly any backtracking. The result is the same in any order.
+//! - Each indeterminate delete can explain one read of a missing key (`projection.rs`). An order that uses up fewer of these deletes is preferred.
 //!
 //! Sources: Wing and Gong, "Testing and verifying concurrent objects" (1993); Lowe, "Testing for
 //! linearizability" (2017); Horn and Kroening, "Faster linearizability checking" (2015), on lists.
@@ -32,7 +24,7 @@ use crate::history::Value;
 
 use super::projection::{Effect, Projection};
 
-/// The most configurations of one key that a search stores before it gives up.
+/// The search of one key gives up after it has stored this many configurations.
 pub(super) const MAX_CONFIGURATIONS: usize = 200_000;
 
 /// The result of a search.
@@ -42,19 +34,19 @@ pub(super) enum Verdict {
     Linearizable,
     /// No valid order exists.
     Stuck {
-        /// The step with the latest answer that the search reached.
+        /// The step with the latest completion that the search reached.
         step: usize,
     },
     /// The search exceeded its limit of configurations.
     GaveUp,
 }
 
-/// Searches for an order of a key's steps, and stores at most `max_configurations`.
+/// Searches for a linearization of one key's steps. Gives up after storing `max_configurations` configurations.
 pub(super) fn search(projection: &Projection, max_configurations: usize) -> Verdict {
     Search::new(projection).run(max_configurations)
 }
 
-/// A call or an answer of a step.
+/// The invocation or the completion of the step with this index.
 #[derive(Clone, Copy, Debug)]
 enum Entry {
     Call(usize),
@@ -63,29 +55,30 @@ enum Entry {
 
 struct Search<'a> {
     projection: &'a Projection,
-    /// In the order of time. At equal times calls come first, as operations may have overlapped.
+    /// All invocations and completions in time order. At equal times invocations come first, because the operations may have overlapped.
     entries: Vec<Entry>,
-    /// The entries that are still in the list. Its head is the index after the last entry.
+    /// The indexes of the `entries` whose steps are not ordered yet.
     list: LinkedList,
-    /// For every step, the positions of its call and its answer.
+    /// For every step, the indexes of its invocation and its completion in `entries`.
     places: Vec<(usize, usize)>,
-    /// For every step, a range of `open`.
+    /// For every step, the range of `open` that belongs to it.
     open_ranges: Vec<Range<usize>>,
-    /// For every step, the steps that were called before its answer and answered after it.
+    /// For every step, the other steps that were in flight when it completed. The lists are concatenated; `open_ranges` has their bounds.
     open: Vec<usize>,
     /// For every value, the number of its reads that are not ordered yet.
     unread: BTreeMap<Value, usize>,
-    /// The searched configurations, each with the fewest deletes used.
+    /// The configurations that were already searched, each with the lowest number of indeterminate deletes that was used to reach it.
     seen: BTreeMap<Configuration, usize>,
-    /// The entry of the latest answer that was a frontier.
+    /// The index in `entries` of the latest completion that the search has reached.
     farthest: usize,
 }
 
-/// The state that decides whether the remaining steps can be ordered, except for the used deletes.
+/// The memoization key of the search. Together with the number of indeterminate deletes used, it determines whether the remaining steps can be ordered.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Configuration {
+    /// The index of the first completion whose step is not ordered yet.
     frontier: usize,
-    /// The ordered steps whose answers lie beyond the frontier.
+    /// The steps that are already ordered, although they complete after the frontier.
     ahead: Vec<usize>,
     value: Option<Value>,
 }
@@ -97,11 +90,11 @@ struct State {
     deletes_spent: usize,
 }
 
-/// A position in the order that the search is trying.
+/// A backtracking point: one position in the order that the search is trying.
 struct Choice {
-    /// The steps that were removed from the list here: the chosen one, and reads that then fitted.
+    /// The steps that were ordered at this position: the chosen step, and the reads that matched afterwards. Backtracking puts them back into the list.
     lifted: Vec<usize>,
-    /// The state of the register here.
+    /// The state of the register after the `lifted` steps.
     state: State,
     /// The steps that may follow. The last one is tried first.
     candidates: Vec<usize>,
@@ -116,6 +109,7 @@ impl<'a> Search<'a> {
             moments.push((step.answered_us, true, at));
         }
         moments.sort_unstable();
+
         let mut places = vec![(0, 0); steps.len()];
         let mut open = Vec::new();
         let mut open_ranges = vec![0..0; steps.len()];
@@ -134,12 +128,14 @@ impl<'a> Search<'a> {
                 entries.push(Entry::Call(step));
             }
         }
+
         let mut unread = BTreeMap::new();
         for step in steps {
             if let Effect::Read(Some(value)) = step.effect {
                 *unread.entry(value).or_insert(0) += 1;
             }
         }
+
         let list = LinkedList::of(entries.len());
         let seen = BTreeMap::new();
         Search { projection, entries, list, places, open_ranges, open, unread, seen, farthest: 0 }
@@ -154,12 +150,14 @@ impl<'a> Search<'a> {
             if self.seen.len() > max_configurations {
                 return Verdict::GaveUp;
             }
+
             let state = choice.state;
             let Some(step) = choice.candidates.pop() else {
                 let undone = trail.pop().expect("it was looked at").lifted;
                 undone.into_iter().rev().for_each(|step| self.put_back(step));
                 continue;
             };
+
             let after = self.after(step, state);
             self.lift(step);
             if self.is_new(after) {
@@ -168,13 +166,14 @@ impl<'a> Search<'a> {
                 self.put_back(step);
             }
         }
+
         match self.entries.get(self.farthest) {
             Some(Entry::Answer(step) | Entry::Call(step)) => Verdict::Stuck { step: *step },
             None => unreachable!("a search that is stuck has entries"),
         }
     }
 
-    /// Returns the state of the register after a candidate.
+    /// Returns the state of the register after `step`. A read that does not match the current value uses up one indeterminate delete.
     fn after(&self, step: usize, state: State) -> State {
         match self.projection.steps[step].effect {
             Effect::Write { after, .. } => State { value: after, ..state },
@@ -183,10 +182,12 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Creates the position after `lifted` and all reads that now fit, with its candidates.
+    /// Orders all reads that match `state`, after the steps in `lifted`. Returns the resulting backtracking point, with the steps that may come next.
     fn choice(&mut self, mut lifted: Vec<usize>, state: State) -> Choice {
         let (callable, frontier) = self.lift_reads_of(state.value, &mut lifted);
         self.farthest = self.farthest.max(frontier.unwrap_or(0));
+
+        // No value is written twice, so a value that still has unordered reads must not be overwritten.
         let steps = &self.projection.steps;
         let is_unread =
             state.value.is_some_and(|value| self.unread.get(&value).is_some_and(|n| *n > 0));
@@ -196,10 +197,13 @@ impl<'a> Search<'a> {
         let Entry::Answer(urgent) = self.entries[frontier] else {
             unreachable!("the frontier is an answer");
         };
+
         let frontier_us = steps[urgent].answered_us;
         let deletes_us = &self.projection.unknown_deletes_us;
         let deletes = deletes_us.partition_point(|called_us| *called_us <= frontier_us);
         let may_delete = state.deletes_spent < deletes;
+
+        // First try an indeterminate delete for the read that completes at the frontier, then the writes in revision order, then an indeterminate delete for any other read.
         let mut candidates: Vec<_> = callable
             .into_iter()
             .filter_map(|step| match steps[step].effect {
@@ -214,8 +218,7 @@ impl<'a> Search<'a> {
         Choice { lifted, state, candidates }
     }
 
-    /// Removes the reads of `value` that were called before the first answer in the list, until
-    /// none is left. Returns the other steps before this answer, and the answer's entry.
+    /// Orders every read of `value` that was invoked before the first completion in the list, and appends it to `lifted`. Returns the other steps invoked before that completion, and the index of the completion.
     fn lift_reads_of(
         &mut self,
         value: Option<Value>,
@@ -240,7 +243,7 @@ impl<'a> Search<'a> {
         (callable, None)
     }
 
-    /// Stores the configuration. Returns false if it was searched before with as few deletes.
+    /// Records the current configuration. Returns false if it was already searched with the same or a lower number of indeterminate deletes used.
     fn is_new(&mut self, state: State) -> bool {
         let mut entries = std::iter::successors(self.list.first(), |at| self.list.after(*at));
         let first_answer = entries.find_map(|entry| match self.entries[entry] {
@@ -248,10 +251,12 @@ impl<'a> Search<'a> {
             Entry::Answer(step) => Some((entry, step)),
         });
         let Some((frontier, step)) = first_answer else { return true };
+
         let has_place = |step: &&usize| !self.list.holds(self.places[**step].0);
         let open = &self.open[self.open_ranges[step].clone()];
         let ahead = open.iter().filter(has_place).copied().collect();
         let configuration = Configuration { frontier, ahead, value: state.value };
+
         let spent = self.seen.entry(configuration).or_insert(usize::MAX);
         let is_new = state.deletes_spent < *spent;
         *spent = state.deletes_spent.min(*spent);
@@ -280,12 +285,11 @@ impl<'a> Search<'a> {
     }
 }
 
-/// The numbers below a length in ascending order. Any number can be removed, and restored in the
-/// reverse order (Knuth's dancing links).
+/// A doubly linked list of the numbers `0..length`. Any number can be removed, and removals can be undone in reverse order (Knuth's dancing links).
 struct LinkedList {
-    /// The number after each one. The head, which is the length, holds the first.
+    /// The successor of each number. The extra last slot is the list head, and points to the first number.
     next: Vec<usize>,
-    /// The number before each one. The head holds the last.
+    /// The predecessor of each number. The slot of the list head points to the last number.
     previous: Vec<usize>,
     is_lifted: Vec<bool>,
 }
@@ -313,7 +317,7 @@ impl LinkedList {
         self.after(self.head())
     }
 
-    /// Returns the number after `at`. This also works for the number that was removed last.
+    /// Returns the successor of `at`. This also works if `at` is the number that was removed last.
     fn after(&self, at: usize) -> Option<usize> {
         Some(self.next[at]).filter(|next| *next != self.head())
     }

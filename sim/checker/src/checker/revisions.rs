@@ -1,20 +1,14 @@
 //! Checks that the real-time order of all operations agrees with the order of revisions.
 //!
-//! The check is one sweep over calls and answers in the order of time. Every operation gets the
-//! earliest possible moment in the log, named by the last revision before it. It must not precede
-//! the moment of an operation that was answered earlier. The `floor` is the greatest moment so far.
+//! The check is one sweep over all invocations and completions in time order. Every operation gets its earliest possible *linearization point* in the log, identified by the last revision before that point. The point must not precede the point of any operation that had completed before the invocation. The `floor` is the highest point among the operations that have completed so far.
 //!
 //! ```text
 //!   time ->      |-- set k1 = 7 --| revision 4          floor 4
 //!                                    |-- get k1 --| 6 of revision 3, which revision 4 overwrote:
-//!                                    ^ floor 4        moments 3 to 3 < floor: too late
+//!                                    ^ floor 4        valid only at point 3 < floor: stale
 //! ```
 //!
-//! The moment of a write is its own revision, which must exceed the floor. A read may have any
-//! moment at which its key held the value it found; for a list, this applies to every key. All
-//! constraints are lower bounds, so the earliest moments are a solution if there is one. If the
-//! outcomes of all writes are known, this decides linearizability: with unique values and a known
-//! order of writes the problem is easy (Gibbons and Korach, "Testing shared memories", 1997).
+//! The point of a write is its own revision, which must exceed the floor. A read may have any point at which its key held the returned value; for a list, this applies to every key. All constraints are lower bounds, so if any solution exists, the earliest points are one. If no write is indeterminate, this decides linearizability: with unique values and a known order of writes the problem is easy (Gibbons and Korach, "Testing shared memories", 1997).
 //!
 //! The floor does not constrain a stale read, but a stale read raises the floor: a value that any
 //! member has applied is committed, and later operations must see it.
@@ -26,23 +20,23 @@ use super::list;
 use super::log::Log;
 use super::{Kind, Violation};
 
-/// The earliest possible positions of operations in the log.
+/// The earliest possible linearization points of all operations, each identified by the last revision before it.
 #[derive(Debug)]
 pub(super) struct Moments {
-    /// For every operation, its earliest moment, if it needs one.
+    /// For every operation, its earliest linearization point, or `None` if it is unconstrained.
     pub(super) earliest: Vec<Option<Revision>>,
-    /// For every operation, the greatest moment of all that were answered before its call.
+    /// For every operation, the highest linearization point among the operations that completed before it was invoked.
     pub(super) floors: Vec<Revision>,
 }
 
-/// Finds the moments of all operations. Fails if an operation has none.
+/// Computes the earliest linearization point of every operation. Fails if an operation has no valid point.
 pub(super) fn check(history: &History, log: &Log) -> Result<Moments, Violation> {
     let count = history.operations.len();
     let moments = Moments { earliest: vec![None; count], floors: vec![Revision(0); count] };
     Sweep { history, log, floor: Revision(0), shown_by: None, moments }.run()
 }
 
-/// At equal times a call comes before an answer: the two operations may have overlapped.
+/// The kind of an event in the sweep. At equal times an invocation sorts before a completion, because the two operations may have overlapped.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Event {
     Call,
@@ -52,9 +46,9 @@ enum Event {
 struct Sweep<'a> {
     history: &'a History,
     log: &'a Log,
-    /// The greatest moment of all operations that have been answered.
+    /// The highest linearization point among the operations that have completed so far.
     floor: Revision,
-    /// The operation with this moment.
+    /// The operation that raised `floor` to its current value.
     shown_by: Option<usize>,
     moments: Moments,
 }
@@ -69,6 +63,7 @@ impl Sweep<'_> {
             }
         }
         events.sort_unstable();
+
         for (_, event, id) in events {
             match event {
                 Event::Call => {
@@ -88,7 +83,7 @@ impl Sweep<'_> {
         }
     }
 
-    /// Returns the earliest moment of an operation, or `None` if it may have any.
+    /// Returns the earliest linearization point of operation `id`, or `None` if it is unconstrained. Must be called when the sweep reaches the operation's invocation.
     fn first_moment_of(&self, id: usize) -> Result<Option<Revision>, Violation> {
         let operation = &self.history.operations[id];
         if let Some(revision) = self.log.revision_of(id) {
@@ -98,6 +93,7 @@ impl Sweep<'_> {
                 Err(self.too_early(id, revision))
             };
         }
+
         let Some((at_us, answer)) = operation.answer() else { return Ok(None) };
         match (&operation.call, answer) {
             (Call::Get { key } | Call::Delete { key }, Return::Read(found)) => {
@@ -140,8 +136,7 @@ impl Sweep<'_> {
         self.violation(Kind::RealTime, what, id, found)
     }
 
-    /// Creates a violation of operation `id`. It also shows the operation that set the floor, the
-    /// write that was found, and the next write of the same key.
+    /// Creates a violation for operation `id`. As evidence it also lists the operation that set the floor, the write that `id` observed, and the next write of the same key.
     fn violation(&self, kind: Kind, what: String, id: usize, found: Option<Revision>) -> Violation {
         let key = self.history.operations[id].call.key();
         let overwritten_by = found.and_then(|found| {

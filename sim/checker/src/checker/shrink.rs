@@ -1,8 +1,6 @@
-//! Reduces the contradiction on one key to the few operations that cause it.
+//! Shrinks a non-linearizable history of one key to the few operations that cause the anomaly.
 //!
-//! Removes parts of the steps, halves first, then smaller parts, while the remaining steps still
-//! have no order (Zeller and Hildebrandt, "Simplifying and isolating failure-inducing input",
-//! 2002). [`Projection::reduced_to`] explains why the remaining steps prove the violation.
+//! This is delta debugging (Zeller and Hildebrandt, "Simplifying and isolating failure-inducing input", 2002). It removes chunks of steps, first halves and then smaller chunks, as long as the rest is still not linearizable. [`Projection::reduced_to`] explains why the remaining steps prove the violation.
 
 use crate::history::History;
 
@@ -10,12 +8,12 @@ use super::projection::Projection;
 use super::register::{Verdict, search};
 use super::{Kind, Violation};
 
-/// The most searches for one explanation.
+/// The maximum number of searches that shrinking one history may run.
 const MAX_SEARCHES: usize = 300;
-/// The most configurations of each search.
+/// The maximum number of configurations that each of those searches may store.
 const MAX_CONFIGURATIONS: usize = 20_000;
 
-/// Returns the violation of a projection that has no order.
+/// Shrinks a projection that is not linearizable, and returns a violation with the remaining operations.
 pub(super) fn explain(history: &History, projection: Projection) -> Violation {
     let key = projection.key;
     let core = shrink(projection);
@@ -28,8 +26,9 @@ pub(super) fn explain(history: &History, projection: Projection) -> Violation {
     Violation::new(Kind::Register(key), what, history, ids)
 }
 
-/// Returns a small part of the projection that has no order either.
+/// Returns a small subset of `projection` that is not linearizable either.
 fn shrink(mut projection: Projection) -> Projection {
+    // First try to drop all steps that were invoked after the point at which the search failed.
     if let Verdict::Stuck { step } = search(&projection, MAX_CONFIGURATIONS) {
         let until_us = projection.steps[step].answered_us;
         let before = projection.reduced_to(|at| projection.steps[at].called_us <= until_us);
@@ -37,6 +36,7 @@ fn shrink(mut projection: Projection) -> Projection {
             projection = before;
         }
     }
+
     let mut part = projection.steps.len().div_ceil(2);
     let mut searches = 0;
     while part > 0 && searches < MAX_SEARCHES {

@@ -1,4 +1,4 @@
-//! Histories as JSON, one operation per line, for other checkers.
+//! Exports a history as JSON, one operation per line, so that other checkers can read it.
 //!
 //! ```text
 //! {"client":0,"call":"set","key":1,"value":7,"invoked_us":10,"returned_us":20,"return":"written","revision":3}
@@ -8,14 +8,13 @@
 //! {"client":2,"call":"delete","key":1,"invoked_us":25}
 //! ```
 //!
-//! `return` may also be `not_done` or `unknown`; an unanswered call has none. `value` is written by
-//! a `set` or found by a read. `listed` has the key, value and revision of each entry.
+//! `return` may also be `not_done` or `unknown`, and is absent if the operation never completed. `value` is the value that a `set` wrote or that a read returned. `listed` has the key, value and revision of each entry.
 
 use serde::Serialize;
 
 use super::{Call, History, Key, Operation, Return, Value};
 
-/// The fields of a line.
+/// The JSON form of one operation.
 #[derive(Serialize)]
 struct Line {
     client: u32,
@@ -128,7 +127,7 @@ mod tests {
 
     use super::*;
 
-    /// Returns every kind of call with every kind of answer that it can have.
+    /// Returns a history that has every kind of call with every kind of result that the call can have.
     fn all_kinds() -> History {
         let key = Key(12);
         let found = (Value(7), Revision(3));

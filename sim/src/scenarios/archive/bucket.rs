@@ -1,4 +1,4 @@
-//! A bucket whose calls fail before or after their effect, and during which the rest of the world goes on.
+//! A simulated object storage bucket. Its calls can fail before or after they take effect, and the rest of the simulation keeps running while a call is in progress.
 
 use std::io::{self, ErrorKind, Read};
 use std::ops::Range;
@@ -9,15 +9,16 @@ use mokv::backup::archive::Bucket;
 
 use super::{Model, World, checks};
 
-/// The owner of a connection.
+/// The party that uses a connection to the bucket. It determines which faults the calls suffer.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum User {
-    /// Its calls take time, and can fail.
+    /// The archiver with this number. Its calls take time, and can fail.
     Archiver(usize),
-    /// Its calls take time.
+    /// An operator's command. Its calls take time, but do not fail.
     Operator,
-    /// The operator, in a pruning that names this timeline.
+    /// An operator's prune command that explicitly names this timeline.
     Remover(u32),
+    /// The test's own checks. Their calls are instant, and do not fail.
     Checker,
 }
 
@@ -28,7 +29,7 @@ impl Connection {
         Arc::new(Connection(world.clone(), user))
     }
 
-    /// Lets time pass, and may fail.
+    /// Simulates the latency of a call by running other steps of the simulation, and fails some calls of archivers.
     fn wait(&self) -> io::Result<()> {
         let Connection(world, user) = self;
         if *user == User::Checker || world.model().is_calm {

@@ -1,4 +1,4 @@
-//! Compares what an archive offers with the model.
+//! Checks of an archive: restores the points that it lists as restorable, and compares the results with the model of the source cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Cursor};
@@ -13,7 +13,7 @@ use super::bucket::{Connection, User};
 use super::source::{History, LEASES, State};
 use super::{Model, RETENTION_MS, World, YEAR_MS};
 
-/// The error of a time for which a restore does not warn.
+/// How far a restore to a point in time may miss that time without a warning, in ms.
 const TOLERANCE_MS: u64 = 2000;
 
 struct Memory;
@@ -39,7 +39,7 @@ pub(super) fn status(world: &World, user: User) -> Reader {
     Reader::open(&timelines, None).expect("it is up")
 }
 
-/// Restores a point in a store, and returns its keys.
+/// Restores `point` into a store, and returns the store's keys.
 pub(super) fn restore(catalog: &Catalog, point: &Point) -> Result<State, Refusal> {
     let parts =
         catalog.backup(point, &Memory)?.restore(&Target::unlimited(Kind::Mokv), |_, _, _| {});
@@ -55,7 +55,7 @@ pub(super) fn restore(catalog: &Catalog, point: &Point) -> Result<State, Refusal
     Ok(messages(&versions, true).into_iter().map(|it| (it.key.clone(), it)).collect())
 }
 
-/// Restores a point, and checks that one of the histories had these keys at its revision.
+/// Restores `point`, and checks that some source history that satisfies `is_meant` had exactly these keys at that revision.
 fn compare(
     world: &World,
     catalog: &Catalog,
@@ -70,7 +70,7 @@ fn compare(
     Ok(())
 }
 
-/// Restores the ends of each span, and one in `step` of its revisions and seconds.
+/// Checks restores by revision and by time: both ends of each restorable span, and a sample of one in `step` of the revisions and of the seconds.
 pub(super) fn moments(world: &World, step: usize) {
     let reader = status(world, User::Checker);
     let (plan, now_ms) = {
@@ -93,7 +93,7 @@ pub(super) fn moments(world: &World, step: usize) {
     for time_ms in (now_ms - 2 * RETENTION_MS..now_ms).step_by(1000 * step) {
         let at = Some(Moment::Time(time_ms));
         let located = reader.locate(at).or_else(|why| match why.reason {
-            // The operator names the timeline.
+            // The source was rolled back, so select the timeline explicitly, as an operator would.
             Reason::GoneBack if plan.replaces || plan.loses => {
                 reader.catalog(why.timeline).expect("it is listed").locate(at)
             }
@@ -113,7 +113,7 @@ pub(super) fn moments(world: &World, step: usize) {
                 continue;
             }
         };
-        // No reader can notice a clock that is wrong by seconds.
+        // A reader cannot detect a clock that is wrong by only seconds, so exactness is required only without such an error.
         let is_exact = point.doubt.is_none() && plan.shift_ms.is_multiple_of(YEAR_MS);
         let from_ms = time_ms - TOLERANCE_MS;
         let to_ms = time_ms + TOLERANCE_MS;
@@ -124,13 +124,13 @@ pub(super) fn moments(world: &World, step: usize) {
         world.model().seen.insert(if is_exact { "exact time" } else { "warning" });
         let catalog = reader.catalog(point.timeline).expect("it is listed");
         let restored = compare(world, catalog, &point, |it| !is_exact || had_it(it));
-        // Only the restore shows whether the source was replaced at a seam.
+        // The source may have been replaced while the archiver was disconnected. Only the restore itself detects that, and then fails.
         let may_fail = plan.replaces && !offered.contains(&(point.timeline, point.revision));
         assert!(restored.is_ok() || may_fail, "exact restore: time {time_ms}: {restored:?}");
     }
 }
 
-/// Returns the revisions in the objects of a timeline, without the help of a catalog.
+/// Returns the revisions in a timeline's log objects, decoded directly instead of through a catalog.
 fn logged(model: &Model, timeline: u32) -> BTreeSet<u64> {
     let folder = format!("timeline-{timeline}/log/");
     let mut changes = BTreeSet::new();
@@ -143,11 +143,11 @@ fn logged(model: &Model, timeline: u32) -> BTreeSet<u64> {
             revisions.extend(extent.start.revision..extent.end.revision);
         }
     }
-    // A late writer's segment within a hole is no part of the chain.
+    // A delayed archiver may have written a segment into a range that is marked as a hole. Such a segment is not part of the log.
     &changes - &holes
 }
 
-/// Restores the first and the last revision that follow each base without a gap, but are in no span.
+/// Checks that stored revisions are restorable even if no span lists them. For each base backup, restores the first and the last such revision that follow it without a gap.
 fn stored_revisions(world: &World) {
     let reader = status(world, User::Checker);
     let offered = revisions(&reader);
@@ -177,7 +177,7 @@ fn stored_revisions(world: &World) {
     }
 }
 
-/// Restores the latest moment while the archivers merge and prune.
+/// Restores the latest point while the archivers merge and prune concurrently.
 pub(super) fn concurrent_restore(world: &World) {
     let Some(catalog) = status(world, User::Operator).catalogs.pop() else { return };
     let Some(Span { last, .. }) = catalog.spans.last() else { return };
@@ -192,7 +192,7 @@ pub(super) fn concurrent_restore(world: &World) {
     }
 }
 
-/// Returns each timeline and revision that can be restored.
+/// Returns every pair of timeline and revision that the archive lists as restorable.
 pub(super) fn offered(world: &World) -> BTreeSet<(u32, u64)> {
     revisions(&status(world, User::Checker))
 }
@@ -207,7 +207,7 @@ fn revisions(reader: &Reader) -> BTreeSet<(u32, u64)> {
         .collect()
 }
 
-/// Returns the latest revision that each timeline restores, without and with `--cross-seams`.
+/// Returns the latest restorable revision of each timeline, both without and with `--cross-seams`.
 fn last_states(reader: &mut Reader) -> BTreeMap<(u32, bool), u64> {
     let mut states = BTreeMap::new();
     for catalog in &mut reader.catalogs {
@@ -222,7 +222,7 @@ fn last_states(reader: &mut Reader) -> BTreeMap<(u32, bool), u64> {
     states
 }
 
-/// Checks that a deletion by `user` has left each timeline its last state.
+/// Checks that a deletion by `user` has not lowered the latest restorable revision of any timeline.
 fn keeps_last_states(
     model: &mut Model,
     user: User,
@@ -251,8 +251,7 @@ fn keeps_last_states(
     }
 }
 
-/// Checks that `delete` costs no last state, and no revision that the source still had within the retention,
-/// by the true time.
+/// Runs `delete`, and checks that it removes neither the latest restorable state of a timeline, nor a revision that was current within the retention period, measured in true time.
 pub(super) fn deletion(world: &World, user: User, delete: impl FnOnce()) {
     let mut reader = status(world, User::Checker);
     let last_before = last_states(&mut reader);
@@ -260,7 +259,7 @@ pub(super) fn deletion(world: &World, user: User, delete: impl FnOnce()) {
     let mut rest = status(world, User::Checker);
     let last_after = last_states(&mut rest);
 
-    // An object that was read back can be lost before its parts or its predecessors are deleted.
+    // Skip the checks if the bucket lost an object during this step: an object can be lost after it was verified, but before the objects that it replaces are deleted.
     let model = &mut *world.model();
     if model.lost_ms >= model.step_began_ms {
         return;
@@ -270,7 +269,7 @@ pub(super) fn deletion(world: &World, user: User, delete: impl FnOnce()) {
     let before = revisions(&reader);
     let after = revisions(&rest);
     assert!(before.is_empty() || !after.is_empty(), "retention: nothing is left");
-    // An error of seconds in the wall clock can coincide with that of the steady clock after a restart.
+    // Tolerate a wall clock that is wrong by seconds. After a restart, the archiver's monotonic clock can have the same error, so it goes unnoticed.
     let error_ms = model.plan.shift_ms % YEAR_MS;
     for &(timeline, revision) in before.difference(&after) {
         let cluster = reader.catalog(timeline).map_or(0, Catalog::cluster);

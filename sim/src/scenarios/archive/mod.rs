@@ -1,14 +1,12 @@
-//! Runs two archivers by seed, with merging, pruning and restores on real bytes.
+//! A seeded simulation of continuous archiving: two archivers write real bytes to one bucket, while merges, pruning and restores run concurrently.
 //!
-//! In each seed the archivers crash, pause and lose their watches, and the bucket fails. The bits of the
-//! seed add the faults of [`Plan`]. These properties must hold:
+//! In every seed the archivers crash, pause and lose their watches, and the bucket fails. The bits of the seed enable the additional faults of [`Plan`]. These properties must hold:
 //!
-//! - **exact restore**: each moment that is offered has the keys and metadata of the model.
-//! - **complete restore**: each revision that is stored of one history, without a gap since a base, restores.
-//! - **retention**: no deletion costs a moment within the retention. An idle cluster does not look lost.
-//! - **last state**: no deletion costs the latest moment of a timeline, unless the operator has named that
-//!   timeline. On a full volume, an archiver that holds a later backup may fall back to the old base.
-//! - **lag**: what an archiver calls current can be restored, and it becomes current once the faults end.
+//! - **exact restore**: each point that the archive lists as restorable has the keys and metadata of the model.
+//! - **complete restore**: each stored revision of a single source history is restorable, if there is no gap since a base backup.
+//! - **retention**: no deletion removes a restore point within the retention period. An idle cluster is not mistaken for a lost one.
+//! - **last state**: no deletion removes the latest restore point of a timeline, unless the operator has named that timeline. On a full volume, an archiver that holds a later backup may fall back to the old base backup.
+//! - **lag**: whatever an archiver reports as archived can be restored, and the archiver catches up once the faults end.
 //!
 //! `SEED=N` runs one seed and prints its events. `SEEDS=N` runs more.
 
@@ -30,8 +28,7 @@ use self::process::Process;
 use self::source::History;
 
 const SEEDS: u64 = 64;
-/// Seeds with rare events. In the first, the seam before a base is lost. In the others, a base replaces a full
-/// volume's log, and the log goes on across a seam.
+/// Seeds that reach rare events. In the first, the reconnect point before a base backup is lost. In the other two, a base backup replaces the log on a full volume, and the log continues across a reconnect point.
 const RARE_SEEDS: [u64; 3] = [331, 481, 864];
 const START_MS: u64 = 1_800_000_000_000;
 const FAULTS_MS: u64 = 200_000;
@@ -44,16 +41,15 @@ const FAN_IN: usize = 5;
 struct Plan {
     kind: Kind,
     compacts: bool,
-    /// The source is restored or rebuilt, and drills and other clusters write to its archive.
+    /// The source cluster is restored or rebuilt. Restore drills and foreign clusters also write to its archive.
     replaces: bool,
     /// The bucket loses objects.
     loses: bool,
-    /// The error of a wrong clock.
+    /// The amount by which a faulty wall clock is off, in ms.
     shift_ms: u64,
     /// The volume is full for a while.
     fills: bool,
-    /// The source restarts, or is down beyond the retention. With `replaces`, it then returns empty,
-    /// possibly for only a few seconds.
+    /// The source restarts, or is down for longer than the retention period. With `replaces`, it then comes back empty, possibly for only a few seconds.
     stops: bool,
 }
 
@@ -62,23 +58,24 @@ struct Model {
     prng: Prng,
     is_traced: bool,
     is_calm: bool,
-    /// The true time, and the errors of the archivers' clocks.
+    /// The true time.
     now_ms: u64,
+    /// The current error of each archiver's wall clock.
     shifts_ms: [i64; 2],
-    /// The start of the outermost step. Others run within its calls of the bucket.
+    /// The time at which the outermost step began. Other steps run nested within its calls to the bucket.
     step_began_ms: u64,
     histories: Vec<History>,
     production: usize,
     idle_until_ms: u64,
-    /// The end of production's outage, and whether its data is lost.
+    /// While the production cluster is down: the time at which the outage ends, and whether its data is lost.
     outage: Option<(u64, bool)>,
-    /// The time at which an empty heir is lost too.
+    /// The time at which the empty cluster that replaced a lost one is itself lost.
     heir_dies_ms: Option<u64>,
-    /// For each archiver that is replacing a full volume's log, its timeline and its backup's revision.
+    /// For each archiver that is replacing the log on a full volume by a new base backup: its timeline, and the revision of that backup.
     replacements: [Option<(u32, u64)>; 2],
     objects: BTreeMap<String, Bytes>,
     down_until_ms: u64,
-    /// The end of a limit on the size of the objects, and that limit.
+    /// While the volume is full: the time at which that ends, and the limit for the total size of all objects.
     capacity: Option<(u64, usize)>,
     /// The time at which an object was last lost.
     lost_ms: u64,
@@ -127,7 +124,7 @@ impl Model {
         }
     }
 
-    /// Lets the source or the bucket do something.
+    /// Injects one random event, if any: a write, compaction, outage or replacement of the source, or a fault of the bucket.
     fn disturb(&mut self) {
         let Model { plan, now_ms, production, .. } = *self;
         let source = &mut self.histories[production];
@@ -167,7 +164,7 @@ impl Model {
                 let until_ms = now_ms + RETENTION_MS + prng.below(RETENTION_MS);
                 self.stop_source(until_ms, plan.replaces);
             }
-            // The base that follows the reconnects has to wait for the bucket.
+            // Restart the source while the bucket is down, so that the base backup after the reconnect has to wait for the bucket.
             202..=203 if plan.stops => {
                 self.down_until_ms = now_ms + prng.below(RETENTION_MS / 2);
                 self.stop_source(now_ms + 1000, false);
@@ -182,7 +179,7 @@ impl Model {
             0..=3 => {
                 process.drill.into_iter().for_each(|it| self.histories[it].ended_ms = now_ms);
                 self.trace(format_args!("{number}: crash"));
-                // A new timeline could inherit the retention of a drill.
+                // With `replaces`, always pass the retention flag. Otherwise a new timeline could inherit the short retention of a restore drill.
                 let has_flag = self.prng.below(2) == 0 || plan.replaces;
                 *process = Process::new(has_flag.then_some(RETENTION_MS), None);
             }
@@ -201,7 +198,7 @@ impl Model {
                 self.trace(format_args!("1: a drill with cluster {}", copy.cluster));
                 self.histories.push(History { is_drill: true, ..copy });
             }
-            // The neighbour is lost with the next crash of its archiver.
+            // A foreign cluster archives to the same path. It is lost when its archiver next crashes.
             18 if plan.replaces && number == 1 && process.drill.is_none() => {
                 let cluster = self.prng.next_u64();
                 *process = Process::new(Some(RETENTION_MS), Some(self.histories.len()));
@@ -214,7 +211,7 @@ impl Model {
     }
 }
 
-/// A process is locked while it waits for the bucket.
+/// The shared state of the simulation. An archiver process stays locked while it waits for the bucket, so nested steps cannot run it.
 #[derive(Clone)]
 struct World(Arc<(Mutex<Model>, [Mutex<Process>; 2])>);
 
@@ -279,7 +276,7 @@ impl World {
         process.into_iter().for_each(|mut it| it.step(self, number));
     }
 
-    /// Runs until a time, with commands of an operator and checks in between.
+    /// Runs the simulation until `end_ms`, with operator commands and checks at random times.
     fn run_until(&self, end_ms: u64) {
         let plan = self.model().plan;
 
@@ -297,7 +294,7 @@ impl World {
                     let chosen = self.below(timelines.len() as u64 + 1) as usize;
                     self.prune(timelines.get(chosen).map(|timeline| timeline.number));
                 }
-                // A merge of an archiver's earlier start may still run.
+                // Merge concurrently, as if a job from before an archiver's restart were still running.
                 3..=6 => Timeline::all(&bucket)
                     .iter()
                     .flatten()
@@ -320,7 +317,7 @@ impl World {
         }
     }
 
-    /// Checks the claims of the last second, if the bucket has lost nothing.
+    /// Checks that the revision which each archiver reported as archived within the last second can be restored. Skipped once the bucket has lost an object.
     fn check_lags(&self) {
         let offered = checks::offered(self);
         for process in self.processes() {
@@ -380,7 +377,7 @@ fn offered_moments_restore_exactly_and_the_retention_holds() {
                 let reached = std::mem::take(&mut world.model().seen);
                 world.model().trace(format_args!("the seed reaches {reached:?}"));
                 seen.extend(reached);
-                // Their connections refer to the world.
+                // Drop the processes to break the reference cycle: their bucket connections refer to the world.
                 world.processes().for_each(|mut it| *it = Process::default());
             }
             Err(_) => {

@@ -1,4 +1,4 @@
-//! Drives an archiver as `mokv archive run` does.
+//! A simulated archiver process. It drives the archiver's state machine as `mokv archive run` does.
 
 use std::collections::VecDeque;
 use std::io::Cursor;
@@ -13,7 +13,7 @@ use super::bucket::{Connection, User};
 use super::source::LEASES;
 use super::{FAN_IN, Model, World};
 
-/// A spool for two segments.
+/// An in-memory spool that holds at most two segments.
 #[derive(Default)]
 pub(super) struct Queue(VecDeque<Bytes>);
 
@@ -34,11 +34,11 @@ pub(super) struct Process {
     pub(super) archiver: Option<(Archiver<Queue>, Timeline)>,
     known: Known,
     retention_ms: Option<u64>,
-    /// The history of a drill or of a neighbour, if that is the source.
+    /// The index of the source's history, if the source is a restore drill or a foreign cluster instead of production.
     pub(super) drill: Option<usize>,
-    /// The history and the next revision of the open watch.
+    /// While a watch is open: the index of the watched history, and the next revision to deliver.
     pub(super) watch: Option<(usize, u64)>,
-    /// The actions that were begun, and the history that was watched then.
+    /// The archiver's actions that are in progress, each with the history that was being watched when it began.
     work: Vec<(Action, Option<usize>)>,
     backup: Option<Bytes>,
     /// The revision at which the watch has resumed.
@@ -53,7 +53,7 @@ impl Process {
         Process { retention_ms, drill, ..Process::default() }
     }
 
-    /// Takes the archiver's actions, and finishes one of them or reads its watch.
+    /// Collects the archiver's new actions, and then either completes one of them or delivers events from its watch.
     pub(super) fn step(&mut self, world: &World, number: usize) {
         let now = || world.model().now(number);
         let Some((archiver, timeline)) = &mut self.archiver else {
@@ -156,7 +156,7 @@ impl Process {
                 let count =
                     if model.now_ms < self.stalled_until_ms { 0 } else { 1 + model.prng.below(20) };
                 let revisions = source.revisions.iter().skip(*next as usize).take(count as usize);
-                // As etcd 3.4 does, the source drops the deletes of the compacted revision at the start.
+                // Imitate etcd 3.4: a watch that starts exactly at the compacted revision misses the deletes of that revision.
                 let dropped =
                     self.resumed.filter(|it| *it == source.compacted).map(u64::cast_signed);
                 *next += revisions.len() as u64;

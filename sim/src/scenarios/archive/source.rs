@@ -1,4 +1,4 @@
-//! Models a cluster between two restores, and writes its backups.
+//! A model of the cluster that is being archived. One `History` covers its life from one restore to the next, and can produce its backups.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use mokv::prng::Prng;
 use mokv::storage::SnapshotPart;
 use mokv::types::{ClusterId, Format, HistoryStart, Lease, Revision, SnapshotMeta};
 
-/// The leases, and their times to live.
+/// The id and the TTL of each lease.
 pub(super) const LEASES: [(i64, u64); 2] = [(1, 10), (2, 20)];
 
 pub(super) type State = BTreeMap<Bytes, KeyValue>;
@@ -26,7 +26,7 @@ pub(super) struct History {
 }
 
 impl History {
-    /// Begins with a key that no later revision changes.
+    /// Creates a history that starts with one key, which no later revision changes.
     pub(super) fn new(began_ms: u64) -> History {
         let key = "origin".into();
         let value = began_ms.to_string().into();
@@ -65,7 +65,7 @@ impl History {
         )
     }
 
-    /// Commits a revision with puts and deletes. `value_bytes` can fill a segment.
+    /// Commits a revision with random puts and deletes. A large `value_bytes` fills a whole archive segment.
     pub(super) fn write(&mut self, now_ms: u64, value_bytes: usize, prng: &mut Prng) {
         let revision = self.last() as i64 + 1;
         let first = prng.below(6);
@@ -86,8 +86,7 @@ impl History {
         self.revisions.push((now_ms, events));
     }
 
-    /// Returns a cluster that was restored to an earlier revision, or rebuilt with the same writes but
-    /// for the first.
+    /// Returns a replacement for this cluster: either restored to an earlier revision, or rebuilt with the same writes except for the first one.
     pub(super) fn replaced(&self, now_ms: u64, keeps_id: bool, prng: &mut Prng) -> History {
         let cluster = if keeps_id { self.cluster } else { prng.next_u64() };
         let mut next = History { cluster, began_ms: now_ms, ..self.clone() };

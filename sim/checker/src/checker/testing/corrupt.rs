@@ -1,9 +1,6 @@
-//! Adds one fault to a correct history.
+//! Injects one anomaly into a linearizable history, to test that the checker rejects the result.
 //!
-//! Each fault should be visible: for example, a read returns a value that was overwritten before
-//! the read began. A write of unknown outcome may still make the result correct. The other checker
-//! decides that. A key goes missing only where no delete of unknown outcome can explain it, because
-//! our checker may not decide such a case while the other checker does.
+//! Each anomaly should be observable: for example, a read returns a value that was overwritten before the read began. An indeterminate write may still make the history linearizable, so the reference checker in `oracle.rs` decides whether it is. A key is removed from a result only if no indeterminate delete can explain that, because our checker is incomplete in that case and could disagree with the reference.
 
 use crate::history::{Call, History, Key, Operation, Return, Value};
 use mokv::prng::Prng;
@@ -12,36 +9,36 @@ use mokv::types::Revision;
 /// A value with its revision.
 type Found = (Value, Revision);
 
-/// The kinds of faults.
+/// The kinds of anomalies that can be injected.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Fault {
-    /// A read finds a value that was overwritten before the read began.
+    /// A read returns a value that was overwritten before the read began.
     StaleRead,
-    /// No read finds an answered write; its readers find the previous value.
+    /// An acknowledged write is lost: the reads that observed it return the previous value instead.
     LostWrite,
-    /// A read finds a value that is written after the read has ended.
+    /// A read returns a value that is written after the read has ended.
     FutureRead,
     /// A write takes up two revisions.
     DuplicatedEffect,
-    /// An overwritten value returns with a new revision.
+    /// An overwritten value reappears with a new revision.
     Resurrection,
-    /// The revisions of two consecutive writes are swapped.
+    /// The revisions of two writes that did not overlap in time are swapped.
     SwappedWrites,
-    /// A read finds the value of another key.
+    /// A read returns the value of another key.
     OtherKey,
-    /// A read finds a value that was never written.
+    /// A read returns a value that was never written.
     PhantomValue,
     /// A read misses a key that exists.
     PhantomDelete,
-    /// A list has one entry from another moment.
+    /// A list is not a consistent snapshot: one entry is from another point in time.
     MixedCut,
     /// A list misses a key.
     ListMissesKey,
-    /// A read finds a value that was deleted.
+    /// A read returns a value that was deleted.
     LostDelete,
     /// Two writes have the same revision.
     RevisionReused,
-    /// A read finds the right value with a wrong revision.
+    /// A read returns the correct value with a wrong revision.
     WrongRevision,
     /// A write whose value was read is reported as not done.
     NotDoneIsRead,
@@ -95,7 +92,7 @@ struct Editor<'a> {
     history: &'a mut History,
 }
 
-/// A write that was answered.
+/// A write that was acknowledged.
 #[derive(Clone, Copy)]
 struct Write {
     id: usize,
@@ -106,7 +103,7 @@ struct Write {
     answered_us: u64,
 }
 
-/// A `Get` that was answered.
+/// A `Get` that completed successfully.
 #[derive(Clone, Copy)]
 struct Read {
     id: usize,
@@ -289,14 +286,14 @@ impl Editor<'_> {
         Some(())
     }
 
-    /// Picks a read, together with one of the writes that suit it.
+    /// Picks a random pair of a read and one of the writes that `suits` returns for that read.
     fn pair(&self, prng: &mut Prng, suits: impl Fn(&Read) -> Vec<Write>) -> Option<(Read, Write)> {
         let reads = self.reads().into_iter();
         let pairs = reads.flat_map(|read| suits(&read).into_iter().map(move |write| (read, write)));
         pick(pairs.collect(), prng)
     }
 
-    /// Returns whether a delete of `key` may have taken effect without an answer.
+    /// Returns whether `key` has an indeterminate delete, which may have taken effect without a response.
     fn may_have_lost_delete(&self, key: Key) -> bool {
         self.history
             .operations
@@ -333,7 +330,7 @@ impl Editor<'_> {
         *answer = Return::Read(found);
     }
 
-    /// Changes all revisions in answers.
+    /// Applies `change` to every revision in every response.
     fn renumber(&mut self, change: impl Fn(Revision) -> Revision) {
         for operation in &mut self.history.operations {
             match &mut operation.returned {
@@ -360,7 +357,7 @@ impl Write {
         Some(Write { id, key, value, revision, called_us, answered_us })
     }
 
-    /// Returns the value that a read of this write finds.
+    /// Returns the value and revision that a read of this write returns, or `None` for a delete.
     fn found(&self) -> Option<Found> {
         self.value.map(|value| (value, self.revision))
     }

@@ -1,4 +1,4 @@
-//! Compares the verdicts of our checker with those of `todc-utils` (`oracle.rs`).
+//! Compares the results of our checker with those of an independent reference checker, `todc-utils` (see `oracle.rs`).
 
 use std::collections::BTreeMap;
 
@@ -28,7 +28,7 @@ fn small(prng: &mut Prng) -> Shape {
     }
 }
 
-/// Returns histories with one fault each that the other checker rejects. The faults take turns.
+/// Returns `count` histories that the reference checker rejects. Each has one injected anomaly; the kinds are used round-robin.
 fn corrupted(count: usize) -> Vec<(Fault, History)> {
     let mut prng = Prng::new(3);
     let mut found = Vec::with_capacity(count);
@@ -44,7 +44,7 @@ fn corrupted(count: usize) -> Vec<(Fault, History)> {
 
 /// Asserts that both checkers agree on each key. Returns the number of keys that they reject.
 fn assert_registers_agree(history: &History) -> usize {
-    // A history with phantom values has no log, so there is nothing to search.
+    // The search needs the reconstructed log, which fails for a history with, for example, phantom values.
     let Ok(log) = Log::of(history) else { return 0 };
     let mut rejected = 0;
     for projection in Projection::of_all_keys(history, &log) {
@@ -95,7 +95,7 @@ fn a_thousand_corrupted_histories_are_rejected_by_both_checkers() {
     assert!(rejected_registers >= 100, "only {rejected_registers} registers were rejected");
 }
 
-/// One hot key with ten clients, and a history like those of simulator runs.
+/// Two large workloads: one hot key with ten clients, and one that resembles a simulator run.
 const LARGE: [Shape; 2] = [
     Shape {
         clients: 10,
@@ -121,8 +121,7 @@ fn large_histories_with_many_unknown_writes_are_decided() {
     for shape in LARGE {
         let history = valid(shape, &mut prng);
         assert_eq!(check(&history), Ok(()));
-        // A stale read of an answered write is wrong whatever the unknown writes did. In most cases
-        // the values alone prove it.
+        // A read that misses an acknowledged write is an anomaly whatever the indeterminate writes did. In most cases the register search, which ignores revisions, detects it too.
         let mut stuck = 0;
         for fault in [Fault::StaleRead, Fault::LostWrite, Fault::StaleRead, Fault::LostWrite] {
             let broken = fault.put_into(&history, &mut prng).expect("a large history has room");

@@ -1,5 +1,4 @@
-//! Generates histories that are linearizable by construction: each operation takes effect on a real
-//! map at one moment between its call and its answer.
+//! Generates histories that are linearizable by construction: each operation is applied to a real map at one instant between its invocation and its completion.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +12,7 @@ pub(super) struct Shape {
     pub(super) clients: u32,
     pub(super) keys: u64,
     pub(super) operations: usize,
-    /// The percentage of writes whose answers are lost.
+    /// The percentage of writes that are indeterminate because their response is lost.
     pub(super) unknown_percent: u64,
     /// The percentage of operations on key 0.
     pub(super) hot_percent: u64,
@@ -35,7 +34,7 @@ pub(super) fn valid(shape: Shape, prng: &mut Prng) -> History {
     while world.history.operations.len() < shape.operations {
         world.step(prng);
     }
-    // Some calls stay open at the end, so their outcome is unknown too.
+    // Leave some operations in flight at the end, which makes them indeterminate too.
     for client in 0..shape.clients {
         if prng.below(4) > 0 {
             world.finish(client, prng);
@@ -52,7 +51,7 @@ struct World {
     log: Vec<(Key, Option<Value>)>,
     history: History,
     clients: Vec<Client>,
-    /// Writes without an answer that may still take effect.
+    /// Indeterminate writes that have not taken effect yet, but still may.
     lost: Vec<Call>,
 }
 
@@ -64,7 +63,7 @@ enum Client {
 }
 
 impl World {
-    /// Advances the time by 0 to 2 µs, and then one client or one lost write.
+    /// Advances the time by 0 to 2 µs. Then either advances one client's operation, or applies or drops one indeterminate write.
     fn step(&mut self, prng: &mut Prng) {
         self.now_us += prng.below(3);
         if !self.lost.is_empty() && prng.below(12) == 0 {
@@ -89,7 +88,7 @@ impl World {
         let state = std::mem::replace(&mut self.clients[client as usize], Client::Idle);
         self.clients[client as usize] = match state {
             Client::Idle => {
-                // A client calls later than its last answer.
+                // A client's next invocation must be strictly later than its last completion, or the two operations would count as concurrent.
                 self.now_us += 1;
                 let call = self.random_call(prng);
                 Client::Called(self.history.begin(client, call, self.now_us))

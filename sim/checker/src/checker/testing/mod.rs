@@ -1,5 +1,4 @@
-//! Tests of the checker. It judges correct histories and histories with one fault each, and so do
-//! checkers of other authors.
+//! Tests of the checker. They run it on linearizable histories and on histories with one injected anomaly, and compare its results with those of a third-party checker.
 
 mod corrupt;
 mod cross_check;

@@ -1,8 +1,6 @@
-//! The checker of the crate `todc-utils`, with two sequential specifications of mökv: the whole map
-//! with its revisions, and one register without them.
+//! The reference checker for the tests: the crate `todc-utils` with two sequential specifications of mökv. One models the whole map with its revisions, the other a single register without revisions.
 //!
-//! It is a textbook Wing-Gong-Lowe search without our optimizations: a write of unknown outcome
-//! ends after all other operations.
+//! It is a textbook Wing-Gong-Lowe search without our optimizations: an indeterminate write is treated as completing after all other operations.
 
 use std::collections::BTreeMap;
 
@@ -40,7 +38,7 @@ pub(super) fn is_register(history: &History, key: Key) -> bool {
     })
 }
 
-/// Runs the other checker on the translated operations, without those that had no effect.
+/// Runs the reference checker on the operations that `translate` converts. Failed operations and indeterminate reads are left out, because they had no effect.
 fn is_linearizable<S: Specification>(
     history: &History,
     translate: impl Fn(&Call, Option<&Return>) -> Option<S::Operation>,

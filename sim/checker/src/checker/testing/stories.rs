@@ -1,4 +1,4 @@
-//! Small histories whose verdicts are evident.
+//! Tests the checker on small example histories for which the correct result is obvious.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use mokv::types::Revision;
 const K: Key = Key(1);
 const L: Key = Key(2);
 
-/// Creates a history from `(call, from, until, answer)`, in any order, with one client for each.
+/// Creates a history from `(call, invocation time, completion time, result)` tuples in any order. Each operation gets its own client.
 fn history(operations: &[(Call, u64, u64, Return)]) -> History {
     let mut operations: Vec<_> = (0..)
         .zip(operations)
@@ -186,7 +186,7 @@ fn a_list_is_one_moment_on_all_keys() {
     accepted(&with(listed(&[(K, 1, 1), (L, 2, 2)])));
     accepted(&with(listed(&[(K, 3, 3), (L, 2, 2)])));
     accepted(&with(listed(&[(K, 3, 3), (L, 4, 4)])));
-    // Each key alone may have had this value, but the second write came after the first.
+    // Each key alone may have had this value, but no snapshot contains revision 4 without revision 3.
     assert_eq!(rejected(&with(listed(&[(K, 1, 1), (L, 4, 4)]))).kind, Kind::List);
     assert_eq!(rejected(&with(listed(&[(K, 1, 1)]))).kind, Kind::List);
 }
@@ -226,7 +226,7 @@ fn a_contradiction_is_shown_without_irrelevant_operations() {
         operations.push((set(K, at), 10 * at, 10 * at + 1, written(at)));
         operations.push((get(K), 10 * at + 2, 10 * at + 3, found(at, at)));
     }
-    // A single delete would have to explain both of these reads.
+    // Both reads of the missing key need a delete, but there is only one indeterminate delete.
     operations.push((get(K), 2000, 2001, nothing()));
     operations.push((set(K, 200), 3000, 3001, written(101)));
     operations.push((get(K), 4000, 4001, nothing()));
