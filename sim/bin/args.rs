@@ -1,4 +1,4 @@
-//! Command line options of `sim`, and the options that reproduce a given plan.
+//! Parses the command line of `sim`, and formats the options that reproduce a given plan.
 
 use std::collections::BTreeSet;
 use std::fmt::{Debug, Write};
@@ -200,10 +200,11 @@ impl Overrides {
     }
 }
 
-/// Returns the options that reproduce `plan`: its seed, and each value that it would not draw.
+/// Returns the command line options that reproduce `plan`: its seed, and an override for each value that differs from the value that the seed draws.
 pub(crate) fn options_for(plan: &Plan) -> String {
     let drawn = Plan::draw(plan.seed, duration_ms(DEFAULT_MINUTES));
     let mut options = format!("--seed {}", plan.seed);
+
     let mut differs = |name: &str, drawn: String, wanted: String| {
         if drawn != wanted {
             write!(options, " --{name} {wanted}").expect("a String accepts all");
@@ -213,6 +214,7 @@ pub(crate) fn options_for(plan: &Plan) -> String {
     let range = |(from, to): (u64, u64)| format!("{from},{to}");
     let mut number_differs =
         |name: &str, drawn: u64, wanted: u64| differs(name, number(drawn), number(wanted));
+
     number_differs("servers", drawn.servers as u64, plan.servers as u64);
     number_differs("fault-interval-ms", drawn.fault_interval_ms, plan.fault_interval_ms);
     number_differs("clients", drawn.clients as u64, plan.clients as u64);
@@ -237,6 +239,7 @@ pub(crate) fn options_for(plan: &Plan) -> String {
     number_differs("non-voters", drawn.non_voters as u64, plan.non_voters as u64);
     number_differs("priorities", drawn.has_priorities.into(), plan.has_priorities.into());
     number_differs("work-us", drawn.work_us, plan.work_us);
+
     differs("speeds", drawn.speeds.to_string(), plan.speeds.to_string());
     differs("founding", format!("{:?}", drawn.founding), format!("{:?}", plan.founding));
     differs("latency-us", range(drawn.latency_us), range(plan.latency_us));
@@ -244,6 +247,7 @@ pub(crate) fn options_for(plan: &Plan) -> String {
     differs("requests", names(&drawn.requests), names(&plan.requests));
     differs("procedures", names(&drawn.procedures), names(&plan.procedures));
     differs("faults", names(&drawn.faults), names(&plan.faults));
+
     options
 }
 
@@ -255,6 +259,7 @@ fn minutes(duration_ms: u64) -> String {
     (duration_ms as f64 / MS_PER_MINUTE).to_string()
 }
 
+/// Formats enum variants as the comma-separated list that the command line accepts.
 fn names(all: impl IntoIterator<Item: Debug>) -> String {
     let names = Vec::from_iter(all.into_iter().map(|one| format!("{one:?}")));
     if names.is_empty() { NONE.to_owned() } else { names.join(",") }
@@ -330,7 +335,7 @@ mod tests {
             ..Plan::draw(77, 600_000)
         };
         let none = Plan { faults: BTreeSet::new(), ..shrunk.clone() };
-        // These have no option, and follow from the seed.
+        // These fields have no command line option, so they always come from the seed.
         let Plan { seed, check_interval_ms, finish_after_ms, .. } = Plan::draw(78, 600_000);
         let other_seed = Plan { seed, check_interval_ms, finish_after_ms, ..shrunk.clone() };
         for plan in [shrunk, none, other_seed] {

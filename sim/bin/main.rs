@@ -7,8 +7,7 @@
 //!   sim --first-failure P       until one fails   sweep.rs, for `make mutations`
 //! ```
 //!
-//! Each run has one thread and one seed, and shares no state with other runs. This program only
-//! adds threads, counting and printing. The simulator itself is in `mokv_sim`.
+//! Each run has one thread and one seed, and shares no state with other runs. This program only adds threads, counting and printing. The simulator itself is the library `mokv_sim`.
 
 #![allow(clippy::print_stdout, reason = "printing is what this program does")]
 
@@ -49,8 +48,7 @@ fn run(args: &Args) -> io::Result<bool> {
     }
 }
 
-/// Suppresses the output of panics in workers: each is reported as a violation instead. The profile
-/// `release` aborts at a panic, so there the output is all that is left.
+/// Suppresses the panic messages of worker threads, because the simulator catches each panic and reports it as a violation. A build that aborts on panic (the `release` profile) cannot catch panics, so it keeps the messages.
 fn silence_workers() {
     let print = panic::take_hook();
     panic::set_hook(Box::new(move |info| {

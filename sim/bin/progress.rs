@@ -1,4 +1,4 @@
-//! Progress on stderr: a bar on a terminal, and otherwise a line every 15 seconds.
+//! Shows the progress of a run of many seeds on stderr: as a bar on a terminal, and otherwise as one line every 15 seconds.
 
 use std::time::{Duration, Instant};
 
@@ -7,7 +7,7 @@ use indicatif::{HumanCount, ProgressBar, ProgressStyle};
 use crate::report::simulated;
 use crate::sweep::Totals;
 
-/// The interval between two lines where there is no terminal.
+/// The interval between two progress lines if stderr is not a terminal.
 const LINE_EVERY: Duration = Duration::from_secs(15);
 const BAR: &str = "{bar:30} {human_pos}/{human_len} seeds, {eta} left, {msg}";
 const NO_BAR: &str = "{spinner} {human_pos} seeds in {elapsed}, {msg}";
@@ -19,7 +19,7 @@ pub(crate) struct Progress {
 }
 
 impl Progress {
-    /// Creates the display for `seeds` seeds, or for an unknown number.
+    /// Creates a progress bar for `seeds` seeds, or a spinner if their number is unknown.
     pub(crate) fn new(seeds: Option<u64>) -> Progress {
         let (bar, template) = match seeds {
             Some(seeds) => (ProgressBar::new(seeds), BAR),
@@ -39,15 +39,17 @@ impl Progress {
             HumanCount(tally.faults.iter().sum()),
             HumanCount(tally.requests),
         );
+
         if self.bar.is_hidden() && Instant::now() >= self.line_at {
             eprintln!("{} seeds, {message}", HumanCount(*seeds));
             self.line_at = Instant::now() + LINE_EVERY;
         }
+
         self.bar.set_message(message);
         self.bar.set_position(*seeds);
     }
 
-    /// Calls `print` while the bar is hidden.
+    /// Hides the bar while `print` runs, so that the bar does not overwrite the output.
     pub(crate) fn aside(&self, print: impl FnOnce()) {
         self.bar.suspend(print);
     }

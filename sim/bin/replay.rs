@@ -14,6 +14,7 @@ use crate::report::{commit, counts, simulated};
 /// Replays `seed`. Returns whether no violation was found.
 pub(crate) fn replay(args: &Args, seed: u64) -> io::Result<bool> {
     let outcome = run(args.plan(seed), Trace::readable(Some(|line| println!("{line}"))));
+
     println!("\n{}", outcome.plan);
     for (name, count) in counts(&outcome.tally) {
         println!("{count:>9} {name}");
@@ -21,9 +22,11 @@ pub(crate) fn replay(args: &Args, seed: u64) -> io::Result<bool> {
     println!("simulated: {}", simulated(outcome.simulated_ms));
     println!("commit: {}", commit());
     println!("trace hash: {:016x}", outcome.trace_hash);
+
     if let Some(path) = &args.history {
         write_history(&outcome.history, path)?;
     }
+
     match &outcome.violation {
         None => println!("verdict: no violation"),
         Some(violation) => println!("verdict: VIOLATED {violation}"),

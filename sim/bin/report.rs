@@ -1,4 +1,4 @@
-//! Printed results: a table over all runs, and a report for each failed seed.
+//! Prints the results of `sim`: a table of totals over all seeds, and a report for each failed seed.
 
 use std::process::Command;
 use std::time::Duration;
@@ -11,11 +11,11 @@ use mokv_sim::{Outcome, Seen, Tally};
 use crate::args::options_for;
 use crate::sweep::{Analysis, Totals};
 
-/// The number of trace lines in the report of a failure; a replay prints all.
+/// The number of trace lines in the report of a failed seed. A replay with `--seed` prints the whole trace.
 const LAST_LINES: usize = 40;
 const REPLAY: &str = "make binaries && target/checked/sim";
 
-/// Prints a failed seed.
+/// Prints the violation of a failed seed, its plan, and the command that replays it.
 pub(crate) fn failure(outcome: &Outcome) {
     let Outcome { plan, simulated_ms, trace_hash, .. } = outcome;
     println!("\n=== seed {} failed, commit {}", plan.seed, commit());
@@ -45,6 +45,7 @@ pub(crate) fn analysis(Analysis { last_lines, is_repeatable, shrunk }: &Analysis
 pub(crate) fn summary(totals: &Totals, wall: Duration) {
     let Totals { seeds, failures, simulated_ms, cpu, tally, trace_hash, .. } = totals;
     println!("{}", faults_table(totals));
+
     let mut table = table(&["all seeds", ""]);
     table.add_row(["seeds".to_owned(), HumanCount(*seeds).to_string()]);
     table.add_row(["simulated time".to_owned(), simulated(*simulated_ms)]);
@@ -55,12 +56,13 @@ pub(crate) fn summary(totals: &Totals, wall: Duration) {
     }
     table.add_row(["violations".to_owned(), HumanCount(*failures).to_string()]);
     println!("{table}");
+
     println!("{}x real time on one core", HumanCount(totals.rate() as u64));
     println!("trace hash of all seeds: {trace_hash:016x}");
     println!("commit {}: {failures} of {} seeds failed", commit(), HumanCount(*seeds));
 }
 
-/// Returns the counters of a tally with their names.
+/// Returns each counter with the label under which reports print it.
 pub(crate) fn counts(tally: &Tally) -> impl Iterator<Item = (&'static str, u64)> {
     let totals = [
         ("events", tally.events),
@@ -96,7 +98,7 @@ pub(crate) fn simulated(ms: u64) -> String {
     }
 }
 
-/// Returns the commit of the sources, if git can tell.
+/// Returns the git commit of the working directory, or "unknown" if `git describe` fails.
 pub(crate) fn commit() -> String {
     let told =
         Command::new("git").args(["describe", "--always", "--dirty", "--abbrev=12"]).output();

@@ -25,26 +25,26 @@ use crate::report;
 
 /// The name of every thread that runs seeds.
 pub(crate) const WORKER: &str = "worker";
-/// The most results that wait to be counted.
+/// The capacity of the channel from the workers to the main thread, which counts and prints their results.
 const MAX_WAITING: usize = 64;
 
-/// A message of a worker. A failed run comes before its analysis, which can take minutes.
+/// A message from a worker to the main thread. A worker reports a failed run at once and sends the analysis separately, because shrinking can take minutes.
 enum Finding {
     Run(Box<Done>),
     Analysis(Box<Analysis>),
 }
 
-/// The result of one run, and its cost.
+/// The outcome of one run, and the CPU time that it took.
 pub(crate) struct Done {
     pub(crate) outcome: Outcome,
     /// The CPU time of the worker's thread.
     pub(crate) cpu: Duration,
 }
 
-/// The analysis of a failed seed.
+/// The result of running a failed seed again with a trace, and of shrinking its plan.
 pub(crate) struct Analysis {
     pub(crate) last_lines: Vec<String>,
-    /// True if the second run had the same trace hash as the first.
+    /// True if the second run of the seed had the same trace hash as the first. False means that the simulation is not deterministic.
     pub(crate) is_repeatable: bool,
     pub(crate) shrunk: Shrunk,
 }
@@ -57,13 +57,13 @@ pub(crate) struct Totals {
     pub(crate) simulated_ms: u64,
     pub(crate) cpu: Duration,
     pub(crate) tally: Tally,
-    /// The number of seeds with each fault, in the order of [`Fault::ALL`].
+    /// For each fault, the number of seeds that enabled it, in the order of [`Fault::ALL`].
     pub(crate) seeds_with: [u64; Fault::ALL.len()],
     /// The sum of all trace hashes. A sum does not depend on the order in which seeds end.
     pub(crate) trace_hash: u64,
 }
 
-/// The seeds that remain to be run.
+/// Hands out the remaining seeds to the worker threads.
 struct Seeds {
     next: AtomicU64,
     /// The end of the range, exclusive.
@@ -72,7 +72,7 @@ struct Seeds {
     is_stopped: AtomicBool,
 }
 
-/// Runs the seeds of the command line. Returns whether no seed failed.
+/// Runs all seeds that the command line selects, and prints the results. Returns true if no seed failed.
 pub(crate) fn sweep(args: &Args) -> bool {
     let began = Instant::now();
     let seeds = Seeds::new(args, began);
@@ -81,6 +81,7 @@ pub(crate) fn sweep(args: &Args) -> bool {
     if args.soak.is_some() {
         println!("from seed {} on", seeds.next.load(Ordering::Relaxed));
     }
+
     run_all(args, &seeds, |finding| match finding {
         Finding::Run(done) => {
             totals.add(&done);
@@ -92,17 +93,18 @@ pub(crate) fn sweep(args: &Args) -> bool {
         }
         Finding::Analysis(analysis) => progress.aside(|| report::analysis(&analysis)),
     });
+
     progress.end();
     report::summary(&totals, began.elapsed());
     totals.failures == 0
 }
 
-/// Runs seeds one after the other until one violates `property`, or until too many have violated
-/// others. Prints the result as a line of JSON, and returns whether no seed failed.
+/// Runs seeds one after the other until one violates `property`, or until `--max-failures` seeds have violated other properties. Prints the result as a line of JSON. Returns true if no seed failed.
 pub(crate) fn first_failure(args: &Args, property: &str) -> bool {
     let mut seeds = 0;
     let mut detail = None;
     let mut others = Vec::new();
+
     while detail.is_none() && seeds < args.seeds && (others.len() as u64) < args.max_failures {
         match hunt(args.plan(args.start + seeds), property).violation {
             Some(violation) if violation.property.name() == property => {
@@ -112,11 +114,12 @@ pub(crate) fn first_failure(args: &Args, property: &str) -> bool {
         }
         seeds += 1;
     }
+
     println!("{}", json!({ "seeds": seeds, "detail": detail, "others": others }));
     detail.is_none() && others.is_empty()
 }
 
-/// Passes every finding to `take`, until no seed is left.
+/// Runs the seeds on worker threads, and passes each message of a worker to `take`. Returns when no seed is left.
 fn run_all(args: &Args, seeds: &Seeds, take: impl FnMut(Finding)) {
     let (sender, results) = sync_channel(MAX_WAITING);
     thread::scope(|scope| {
@@ -127,6 +130,7 @@ fn run_all(args: &Args, seeds: &Seeds, take: impl FnMut(Finding)) {
                 .spawn_scoped(scope, move || work(args, seeds, &sender))
                 .expect("a thread starts");
         }
+
         drop(sender);
         results.into_iter().for_each(take);
     });
@@ -147,6 +151,7 @@ fn examine(plan: Plan, run: impl Fn(Plan, Trace) -> Outcome, mut send: impl FnMu
     let violated = property(&outcome);
     let trace_hash = outcome.trace_hash;
     send(Finding::Run(Box::new(Done { outcome, cpu: thread_cpu() - began })));
+
     if violated.is_some() {
         let again = run(plan.clone(), Trace::readable(None));
         let fails_so = |plan: &Plan| property(&run(plan.clone(), Trace::silent())) == violated;
@@ -193,7 +198,7 @@ impl Seeds {
     }
 }
 
-/// Returns the time in ms. A seed takes longer than 1 ms to run, so two soaks share no seeds.
+/// Returns the first seed of a soak: the current Unix time in ms. A seed takes longer than 1 ms to run, so a later soak starts beyond the seeds of an earlier one.
 fn unused_seed() -> u64 {
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     since.map_or(0, |since| since.as_millis() as u64)
@@ -210,6 +215,7 @@ impl Totals {
         for fault in &outcome.plan.faults {
             self.seeds_with[*fault as usize] += 1;
         }
+
         let of_seed = outcome.trace_hash ^ outcome.plan.seed.rotate_left(32);
         self.trace_hash = self.trace_hash.wrapping_add(of_seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
     }

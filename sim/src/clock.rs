@@ -1,4 +1,4 @@
-//! The clocks of one machine. Both may differ from the simulated time.
+//! The monotonic clock and the wall clock of one simulated machine. The monotonic clock may drift, and the wall clock may be offset from the simulated time.
 
 use mokv::prng::Prng;
 
@@ -11,17 +11,17 @@ pub(super) struct Clock {
     skew_ms: i64,
 }
 
-/// The wall clock at the beginning of a run, in Unix milliseconds. It is in 2027, so that it gives revisions.
+/// The wall-clock time at the start of a run, in Unix milliseconds. It is a realistic date (in 2027), because a restore or a forced recovery derives its new revision from the wall clock.
 const EPOCH_MS: i64 = 1_800_000_000_000;
-/// Far above real drift (100 ppm, more on virtual machines): no guarantee may depend on it.
+/// The largest clock drift, in millionths. It is far above real drift (100 ppm, more on virtual machines), because no guarantee may depend on accurate clocks.
 const MAX_DRIFT_PPM: u64 = 250_000;
 /// The largest offset of a wall clock. Operators may set it to a wrong time.
 const MAX_SKEW_MS: u64 = 600_000;
 
-/// The error of a sum of a few times that were measured in whole milliseconds.
+/// The largest rounding error in a sum of a few durations that were each measured in whole milliseconds.
 const ROUNDING_MS: u64 = 3;
 
-/// Returns the least simulated time in which any clocks can measure `duration_ms`, in µs.
+/// Returns the shortest simulated time, in µs, after which any machine's clock can show that `duration_ms` has passed. With `drifts`, it assumes the fastest possible clock.
 pub(super) fn shortest_us(duration_ms: u64, drifts: bool) -> u64 {
     let fastest = Clock { drift_ppm: if drifts { MAX_DRIFT_PPM as i64 } else { 0 }, skew_ms: 0 };
     fastest.true_us(duration_ms - ROUNDING_MS)
@@ -39,7 +39,7 @@ impl Clock {
         }
     }
 
-    /// Returns the monotonic clock of this machine.
+    /// Returns the reading of this machine's monotonic clock at the simulated time `now_us`.
     pub(super) fn steady_ms(self, now_us: u64) -> u64 {
         let scaled = i128::from(now_us) * i128::from(1_000_000 + self.drift_ppm) / 1_000_000_000;
         u64::try_from(scaled).expect("drift is far below a whole")
@@ -48,7 +48,7 @@ impl Clock {
     /// Returns the simulated time at which the monotonic clock has reached `at_ms`.
     pub(super) fn true_us(self, at_ms: u64) -> u64 {
         let scaled = i128::from(at_ms) * 1_000_000_000 / i128::from(1_000_000 + self.drift_ppm);
-        // A deadline may be `u64::MAX`.
+        // Saturates, because a caller without a deadline passes `u64::MAX`.
         u64::try_from(scaled + 1).unwrap_or(u64::MAX)
     }
 

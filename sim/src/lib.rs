@@ -5,28 +5,25 @@
 //! failing seed shows a bug in the product, and running it again reproduces the same events.
 //!
 //! ```text
-//!   seed ──> plan: number of servers, faults, kinds of requests               plan, shrink
+//!   seed ──> plan: number of servers, faults, kinds of requests                  plan, shrink
 //!              |
 //!              v
-//!            world: executes events in the order of time                       world, queue, clock
-//!              |── machines: a process each, disks that fail and corrupt       host, server, disk
-//!              |── network: links that break, datagrams that get lost          network, stranger
-//!              |── clients: their requests and the answers                     workload, requests, rpc, history
-//!              |── sessions: watches, leases, locks, an administrator          sessions, keyring
-//!              |── faults: crashes, partitions, pauses, lost volumes, rollouts nemesis
-//!              |── invariants, after every turn of a process                   invariants, model
+//!            world: executes events in the order of time                         world, queue, clock
+//!              |── machines: a process each, disks that fail and corrupt         host, server, disk
+//!              |── network: links that break, datagrams that get lost            network, foreign_peer
+//!              |── clients: their requests and the responses                     workload, requests, rpc, history
+//!              |── sessions: watches, leases, locks, an administrator            sessions, keyring
+//!              |── faults: crashes, partitions, pauses, lost volumes, rollouts   nemesis
+//!              |── invariants, after every event-loop iteration of a process     invariants, model
 //!              v
-//!            liveness phase: a core commits, all agree, all keys are read      closing
+//!            liveness phase: a quorum commits, all agree, all keys are read      liveness
 //!              v
-//!            checker: is the history linearizable?                             mokv_checker
+//!            checker: is the history linearizable?                               mokv_checker
 //!              v
-//!            operator: restores, forces and rolls back, under faults again     operator
+//!            operator: restores, forces and rolls back, under faults again       operator
 //! ```
 //!
-//! A run begins with a safety phase, with any faults that a store can survive: the
-//! [atlas](disk::Atlas) preserves a good copy of all data that a majority acknowledged. A liveness
-//! phase follows, in which the cluster must recover. In half of the runs, an operator then replaces the
-//! cluster by another. The run ends with the first violation.
+//! A run begins with a safety phase, with any faults that a store can survive: the [fault atlas](disk::Atlas) preserves an intact copy of all data that a majority acknowledged. A liveness phase follows, in which the faults stop and the cluster must recover. In half of the runs, a simulated operator then replaces the cluster by another. The run ends with the first violation.
 //!
 //! # Not simulated
 //! The simulator executes actions in the simplest way. Tests with real processes cover glommio,

@@ -1,10 +1,6 @@
 //! The network between machines: it delays, loses, duplicates, reorders and corrupts messages.
 //!
-//! All of this happens to datagrams. Peer links are connections: messages arrive complete and in
-//! order, because of TCP and the checksums of frames, until a connection breaks and loses the
-//! messages in flight. The real transport guarantees this. With [`Fault::Duplication`],
-//! [`Fault::Reordering`] and [`Fault::Loss`] Raft messages have weaker guarantees, because Raft
-//! must tolerate any network (Raft §5).
+//! All of this happens to datagrams. Peer links are connections, as in the real transport: because of TCP and the checksums of frames, messages arrive complete and in order, until a connection breaks and loses the messages in flight. With [`Fault::Duplication`], [`Fault::Reordering`] and [`Fault::Loss`], Raft messages get weaker guarantees than that, because Raft must tolerate any network (Raft §5).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,24 +10,24 @@ use super::plan::{Fault, Plan};
 use super::speeds::Speeds;
 use mokv::prng::Prng;
 
-/// The sender and the receiver of a message, by host number.
+/// One direction between two machines: the ids of the sender and the receiver.
 pub(super) type Path = (usize, usize);
 
 /// The odds that an enabled fault hits a message: one in this many.
 const ONE_IN: u64 = 30;
-/// The slowdown of a few random messages.
+/// The factor by which the delay of one random message in a thousand is multiplied.
 const SLOW_FACTOR: u64 = 40;
 /// The longest delay of a slow message, in µs.
 const MAX_DELAY_US: u64 = 1_500_000;
 
-/// The largest message that passes a path which drops full-size packets. A few bytes stand for many.
+/// The largest message that passes a path which drops full-size packets (an MTU black hole). It is far below a real MTU, because simulated values are small.
 const PACKET_BYTES: usize = 400;
 
-/// The speed of a path that a scenario has set. Unlike those of a plan, it counts each byte as one.
+/// The speed of a path, as set by a scripted scenario. Unlike a plan's [`Speeds`], it does not scale up the size of keys and values.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PathSpeed {
     pub(super) round_trip_us: u64,
-    /// 0: no limit.
+    /// The bandwidth of the path. 0 means no limit.
     pub(super) bytes_per_ms: u64,
 }
 
@@ -41,7 +37,7 @@ pub(super) struct Network {
     prng: Prng,
     latency_us: (u64, u64),
     speeds: Speeds,
-    /// The exceptions to `speeds`.
+    /// The paths whose speed overrides `speeds`.
     path_speeds: BTreeMap<Path, PathSpeed>,
     loses: bool,
     repeats: bool,
@@ -51,17 +47,17 @@ pub(super) struct Network {
     blocked: BTreeSet<Path>,
     /// Paths that drop full-size packets.
     narrow: BTreeSet<Path>,
-    /// True if no faults happen except for blocked paths: in the liveness phase.
+    /// True in the liveness phase, in which no message is lost, duplicated, reordered, corrupted or slowed at random. Blocked paths stay blocked.
     is_calm: bool,
 }
 
-/// A message that will arrive.
+/// A message that will arrive at its receiver.
 #[derive(Debug)]
 pub(super) struct Delivery {
-    /// Its delay.
+    /// The time until the message arrives.
     pub(super) after_us: u64,
     pub(super) bytes: Bytes,
-    /// True if it may overtake earlier messages.
+    /// True if this message may overtake earlier messages on its path.
     pub(super) is_loose: bool,
 }
 
@@ -82,17 +78,17 @@ impl Network {
         }
     }
 
-    /// Ends all faults except for blocked paths.
+    /// Stops the random faults of single messages. Blocked paths stay blocked.
     pub(super) fn calm(&mut self) {
         self.is_calm = true;
     }
 
-    /// Brings the faults of the plan back.
+    /// Resumes the random faults of single messages that the plan enables.
     pub(super) fn stir(&mut self) {
         self.is_calm = false;
     }
 
-    /// Changes the distance between the machines.
+    /// Sets the extra round-trip time between all machines.
     #[cfg(test)]
     pub(super) fn set_round_trip(&mut self, round_trip_us: u64) {
         self.speeds = Speeds { hosts: u64::MAX, round_trip_us, ..self.speeds };
@@ -146,7 +142,7 @@ impl Network {
         if is_slow { (delay_us * SLOW_FACTOR).min(MAX_DELAY_US) } else { delay_us }
     }
 
-    /// Returns the time that a message between two servers takes beyond its drawn delay.
+    /// Returns the fixed one-way latency of a path, which is added to the random delay of each message.
     pub(super) fn distance_us(&self, path: Path) -> u64 {
         match self.path_speeds.get(&path) {
             Some(speed) => speed.round_trip_us / 2,
@@ -154,7 +150,7 @@ impl Network {
         }
     }
 
-    /// Returns the time for which a message occupies its path.
+    /// Returns the time that sending `len_bytes` takes at the bandwidth of a path.
     pub(super) fn transmit_us(&self, path: Path, len_bytes: usize) -> u64 {
         match self.path_speeds.get(&path) {
             Some(speed) => (1_000 * len_bytes as u64).checked_div(speed.bytes_per_ms).unwrap_or(0),
@@ -172,17 +168,19 @@ impl Network {
         if !self.is_open(path) || self.strikes(self.loses) {
             return Vec::new();
         }
-        let copies = 1 + u64::from(self.strikes(self.repeats));
+        let copies = if self.strikes(self.repeats) { 2 } else { 1 };
         (0..copies).map(|_| self.loose(bytes.clone())).collect()
     }
 
-    /// Sends a Raft message over an open link. The result is empty if it is lost.
+    /// Sends a Raft message over an open link, which may lose, reorder or duplicate it. Returns the copies that will arrive.
     pub(super) fn consensus_message(&mut self, bytes: Bytes) -> Vec<Delivery> {
         if self.strikes(self.loses) {
             return Vec::new();
         }
+
         let mut deliveries = vec![self.message(bytes.clone())];
         deliveries[0].is_loose = self.strikes(self.reorders);
+
         if self.strikes(self.repeats) {
             let again = self.message(bytes);
             deliveries.push(Delivery {
@@ -191,6 +189,7 @@ impl Network {
                 ..again
             });
         }
+
         deliveries
     }
 
@@ -199,7 +198,7 @@ impl Network {
         Delivery { after_us: self.delay_us(), bytes, is_loose: false }
     }
 
-    /// Returns whether a frame on a link is corrupted. Its checksum reveals this: the link breaks.
+    /// Draws whether a frame on a link is corrupted. The receiver would detect that by the checksum and close the connection, so the caller breaks the link.
     pub(super) fn breaks_frame(&mut self) -> bool {
         self.corrupts && self.strikes(true) && self.prng.below(10) == 0
     }

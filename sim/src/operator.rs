@@ -1,13 +1,13 @@
-//! An operator who loses a cluster and recovers it, while the nemesis and the clients go on.
+//! A simulated operator who loses a cluster and recovers it, while the nemesis and the clients keep running.
 //!
 //! ```text
 //!   a healthy cluster ── a procedure, under all faults ── the faults end ── remedies ── one cluster serves
 //!                        (`procedures`)                                     (`remedies`)
 //! ```
 //!
-//! A procedure leaves things half done, or does them in the wrong order. Afterwards all machines run, and
-//! the operator does only what the servers say, besides retiring the clusters that it has replaced.
-//! A run may end with a procedure that gets no such help (`unattended`).
+//! A procedure, such as a restore, may be left half done or have its steps in the wrong order. Afterwards all machines run. The operator then applies only the remedies that the servers report, and wipes the members of the clusters that were replaced. A run may end with a procedure after which no operator helps (`unattended`).
+//!
+//! A cluster is identified by its *origin*: the number of the bootstrap, restore or forced recovery that created it.
 
 mod migration;
 mod procedures;
@@ -22,25 +22,25 @@ use crate::violation::Violation;
 use crate::world::{Backup, World};
 use mokv::prng::Prng;
 
-/// The interval at which the operator looks at the servers, in µs.
+/// The interval at which the operator polls the state of the servers, in µs.
 const LOOK_US: u64 = 250_000;
-/// The longest mean time between two faults, in ms. A procedure takes some seconds.
+/// The upper limit for the mean time between two faults during a procedure, in ms. A procedure takes only some seconds, so rarer faults would mostly miss it.
 const FAULT_INTERVAL_MS: u64 = 2_000;
-/// The longest delay of a start, in µs.
+/// The longest delay before a process starts after the operator has started it, in µs.
 const START_US: u64 = 2_000_000;
 
-/// The operator, during one procedure.
+/// The state of the simulated operator during one procedure.
 pub(crate) struct Operator<'a> {
     world: &'a mut World,
     prng: Prng,
     nemesis: Option<Nemesis>,
-    /// The genesis of the cluster that is to serve.
+    /// Identifies the cluster that must serve in the end, by the number of the bootstrap, restore or forced recovery that created it.
     wanted: usize,
-    /// The newest genesis that the operator has noticed.
+    /// The number of the latest bootstrap, restore or forced recovery that the operator has observed.
     newest: usize,
-    /// The backup for the case that no data is left.
+    /// A backup from before the procedure, which is restored if no machine has any data left.
     backup: Option<Backup>,
-    /// The time from which each serving process must be known to all, by machine and process.
+    /// For each serving process, by machine and process id, the time from which every starting server must be able to discover it.
     known_us: BTreeMap<(usize, u32), u64>,
 }
 
@@ -50,7 +50,8 @@ pub(crate) fn act(world: &mut World) -> Result<(), Violation> {
         world.say(|| format!("=== the operator begins: {procedure:?}"));
         let machines = world.hosts.len();
         world.hosts.iter_mut().for_each(|host| host.listed = machines);
-        // These give any machine a part in the ballots of a new cluster.
+
+        // All other procedures may make any machine an initial member of a new cluster, which a non-voter cannot be.
         if !matches!(
             procedure,
             Procedure::Force
@@ -61,10 +62,13 @@ pub(crate) fn act(world: &mut World) -> Result<(), Violation> {
         ) {
             world.hosts.iter_mut().for_each(|host| host.is_non_voter = false);
         }
+
         let mut operator = Operator::new(world);
+        // The unattended procedures are the last variants of the enum.
         if procedure >= Procedure::UnattendedFound {
             return operator.leave_unattended(procedure);
         }
+
         operator.begin_faults();
         operator.carry_out(procedure)?;
         operator.recover()?;
@@ -73,7 +77,7 @@ pub(crate) fn act(world: &mut World) -> Result<(), Violation> {
 }
 
 impl Operator<'_> {
-    /// Creates an operator who wants the cluster that the clients use, and has a backup of it.
+    /// Creates an operator whose target is the cluster that the clients use, and saves a backup of that cluster from its leader.
     pub(crate) fn new(world: &mut World) -> Operator<'_> {
         let wanted = world.watch.followed_genesis();
         let newest = world.watch.newest_genesis();
@@ -97,13 +101,13 @@ impl Operator<'_> {
         self.world.resume_faults();
     }
 
-    /// Lets at most this time pass.
+    /// Runs the simulation for a random time of at most `most_us`.
     fn pause(&mut self, most_us: u64) -> Result<(), Violation> {
         let duration_us = self.prng.below(most_us);
         self.wait(duration_us, |_| false).map(drop)
     }
 
-    /// Waits until a condition holds. Returns false after `limit_us`.
+    /// Runs the simulation, and the nemesis if there is one, until `holds` returns true. Returns false if that takes longer than `limit_us`.
     fn wait(&mut self, limit_us: u64, holds: impl Fn(&World) -> bool) -> Result<bool, Violation> {
         let end_us = self.world.now_us + limit_us;
         while !holds(self.world) {
@@ -118,20 +122,23 @@ impl Operator<'_> {
         Ok(true)
     }
 
-    /// Turns to a new cluster once it commits. It may then lose disks too, unless a restored copy is left.
+    /// Makes the newest cluster the operator's target, and switches the clients to it once it has committed an entry. From then on the nemesis may destroy data again, unless a restored machine has yet to join.
     fn look(&mut self) {
         let World { watch, hosts, is_fragile, .. } = &mut *self.world;
-        if std::mem::replace(&mut self.newest, watch.newest_genesis()) != self.newest {
-            self.wanted = self.newest;
+        let latest = watch.newest_genesis();
+        if latest != self.newest {
+            self.newest = latest;
+            self.wanted = latest;
             *is_fragile = true;
         }
+
         let is_new = watch.followed_genesis() != self.wanted;
         if watch.follow(self.wanted) && is_new && !watch.is_unattended {
             *is_fragile = hosts.iter().any(|host| host.owes_restore);
         }
     }
 
-    /// Returns the machines that have not left, in a random order.
+    /// Returns the ids of the machines that have not left the cluster, in a random order.
     fn machines(&mut self) -> Vec<usize> {
         let present = self.world.hosts.iter().filter(|host| !host.is_retired);
         let mut machines = Vec::from_iter(present.map(|host| host.number));
@@ -143,20 +150,20 @@ impl Operator<'_> {
         self.prng.below(odds) == 0
     }
 
-    /// Kills a process or cuts its power, and keeps it down.
+    /// Kills a machine's process or cuts its power, and keeps it down until the operator starts it.
     fn stop(&mut self, at: usize) {
         self.world.kept_down.insert(at);
         if self.one_in(2) { self.world.kill(at) } else { self.world.lose_power(at) }
     }
 
-    /// Starts a process soon.
+    /// Starts a machine's process after a short random delay.
     fn start(&mut self, at: usize) {
         self.world.kept_down.remove(&at);
         self.world.hosts[at].is_retired = false;
         self.world.start_in(at, self.prng.below(START_US));
     }
 
-    /// Replaces the server of a machine by an empty one, which is down.
+    /// Stops a machine and deletes its data, so that its next start is that of a new server.
     fn empty(&mut self, at: usize) {
         self.stop(at);
         if self.one_in(2) {

@@ -1,4 +1,4 @@
-//! The plan of a run: number of servers, faults and requests (swarm testing).
+//! The plan of a simulation run: the number of servers, the enabled faults, the kinds of requests, and all sizes and times. Each seed draws its own plan (swarm testing).
 //!
 //! Many runs with different faults explore more than runs with all faults at once (Groce et al.,
 //! "Swarm Testing", ISSTA 2012), because one fault may hide the effects of another. So each seed
@@ -7,14 +7,15 @@
 //!
 //! Besides [`Fault`], a plan varies what a short run would otherwise never reach:
 //!
-//! - Budgets are tiny, and servers keep only a few log entries in memory. A quarter of the seeds have a memory limit
-//!   of 8 to 64 KiB, and in a sixth the disks report that they are nearly full.
-//! - In a quarter of the seeds, some or all machines have slow disks, links or processors to the end.
-//! - Machines may be non-voters, have a leader priority, or have two spellings of their address.
+//! - Budgets are tiny, and servers keep only a few log entries in memory. A quarter of the seeds have
+//!   a memory limit of 8 to 64 KiB, and in a sixth the disks report that they are nearly full.
+//! - In a quarter of the seeds, some or all machines have slow disks, links or processors for the
+//!   whole run.
+//! - Machines may be non-voters, have a leader priority, or have an alias for their address.
 //! - Work takes time, so a long step of the store or of a call delays heartbeats and timers.
 //! - Clients decode the real responses. Some read slowly, stall or cancel their calls.
-//! - A third of the seeds have access control. Clients then call with tokens, certificates, outdated or forged
-//!   tokens, or nothing.
+//! - A third of the seeds have access control. Clients then call with tokens, certificates, outdated
+//!   or forged tokens, or no credential.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -23,30 +24,29 @@ use crate::speeds::Speeds;
 use mokv::prng::Prng;
 use mokv::types::Format;
 
-/// The latest format of the release with which [`Fault::Upgrade`] begins.
+/// The latest store format of the old release, which the servers run at first under [`Fault::Upgrade`].
 pub(crate) const OLD_FORMAT: Format = Format::AUTOMATIC;
 
 /// The most machines in a run, including those that join later.
 pub const MAX_HOSTS: usize = 9;
-/// The users besides root. A plan uses the first few.
+/// The names of the users besides root. A plan with `n` users takes the first `n`.
 pub(crate) const USERS: [&str; 3] = ["ann", "bob", "cy"];
 /// The most users of a run, besides root.
 pub const MAX_USERS: usize = USERS.len();
 const MIN_SERVERS: u64 = 3;
 const MAX_SERVERS: u64 = 7;
-/// The time after which dead voters are removed, where enabled, in ms. Most return after the first. With the
-/// second, they first lose their vote.
+/// The two timeouts for the removal of dead voters, in ms, in runs that enable it. With the short one, most removed voters come back afterwards. With the long one, a dead voter may be demoted to a learner before it is removed.
 const DEAD_AFTER_MS: [u64; 2] = [3_000, 25_000];
 /// The latency of messages in a slow network, in µs. A round trip still fits into an election
 /// timeout.
 const SLOW_LATENCY_US: (u64, u64) = (20_000, 100_000);
-/// Dead voters are removed only while at least this many remain.
+/// The removal of dead voters always leaves at least this many voters.
 pub(super) const MIN_VOTERS: usize = 3;
 
-/// A fault, or an action of an operator.
+/// A kind of fault or operator action that a run may enable. The option `--faults` takes the names of these variants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fault {
-    /// A process is killed. Its writes stay visible.
+    /// A process is killed. Its completed writes stay visible, even if they are not durable.
     Kill,
     /// A machine loses power: any unsynced sector may be lost.
     PowerLoss,
@@ -104,7 +104,7 @@ pub enum Fault {
     Move,
     /// The servers begin with an earlier release, and are upgraded when they restart.
     Upgrade,
-    /// Some paths drop large messages only.
+    /// Some paths drop only large messages, as in an MTU black hole.
     BlackHole,
 }
 
@@ -121,47 +121,47 @@ pub enum Request {
     List,
     /// Read a key from the local store of a server, which may be outdated.
     StaleGet,
-    /// Compare, read and write keys at one revision; sometimes, compact instead.
+    /// Compare, read and write keys in one transaction. Sometimes the client requests a compaction instead.
     Txn,
     /// Read a range of keys.
     Range,
 }
 
-/// The servers that bootstrap the cluster.
+/// Selects which servers bootstrap the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Founding {
-    /// The first server, alone.
+    /// The first server bootstraps the cluster alone, and the others join it.
     One,
-    /// All initial servers, which expect each other. Servers that join later have the same setting.
+    /// All initial servers bootstrap together, with `bootstrap-expect`. Servers that join later have the same setting.
     Together,
-    /// A majority of the initial servers, as under etcd's flags. A tool then manages the members.
+    /// A majority of the initial servers bootstraps, as under etcd's flags. A simulated tool then adds, promotes and removes the members.
     Majority,
 }
 
-/// A procedure of the operator, after the cluster has recovered from the faults.
+/// A recovery procedure that the simulated operator runs after the cluster has recovered from the faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Procedure {
     /// Restore a backup on one, some or all machines.
     Restore,
     /// Force a new cluster on the only machine that is left.
     Force,
-    /// Force one although the other members work, and go back to those.
+    /// Force a new cluster although the other members work, and then go back to the original cluster.
     ForceByMistake,
-    /// Copy all directories, and put the copies back later.
+    /// Copy all data directories, and put the copies back later.
     RollBack,
-    /// Empty all machines, and found a new cluster.
+    /// Wipe all machines, and bootstrap a new cluster.
     Found,
     /// Lose some machines, and run `mokv recover` on the others.
     Recover,
-    /// Empty all machines, one at a time. From here on, no remedy and no other procedure follows.
+    /// Wipe all machines, one at a time, so that they bootstrap a new cluster. This variant and all later ones are unattended: no remedy and no other procedure follows them.
     UnattendedFound,
-    /// Set the force flag on some machines, and leave it there.
+    /// Set `force-new-cluster` on some machines, and never remove it.
     UnattendedForce,
-    /// Restore or empty each machine, one at a time.
+    /// Restore or wipe each machine, one at a time.
     UnattendedRestore,
-    /// Start copies of directories at other addresses, beside their originals.
+    /// Start copies of data directories at other addresses, beside their originals.
     Rehearsal,
-    /// Replace the cluster by an etcd, and move from that in place.
+    /// Replace the cluster by an etcd cluster, and migrate from that in place.
     Migration,
 }
 
@@ -181,11 +181,11 @@ impl Procedure {
         Procedure::Recover,
     ];
 
-    /// Draws no attended one for half of the seeds, and two for some. The first two have the most variants.
-    /// A fifth of all seeds then run `mokv recover`. Most seeds end with an unattended one.
+    /// Draws the procedures of a seed. Half of the seeds get one or two attended procedures, most often a restore or a forced recovery, which have the most variants. A fifth of all seeds then run `mokv recover`. Most seeds end with an unattended procedure.
     fn draw(seed: u64) -> Vec<Procedure> {
         let mut prng = Prng::new(seed ^ 0x7072_6f63);
         let count = [0, 0, 0, 0, 1, 1, 1, 2][prng.below(8) as usize];
+        // The numbers below are indexes into `Procedure::ALL`.
         let weighted = [0, 0, 0, 0, 1, 1, 1, 1, 2, 2, 3, 4];
         let mut drawn = Vec::from_iter((0..count).map(|_| weighted[prng.below(12) as usize]));
         drawn.extend((Prng::new(seed ^ 0x7265_636f).below(5) == 0).then_some(10));
@@ -221,7 +221,7 @@ pub struct Plan {
     pub latency_us: (u64, u64),
     /// The size of the log after which a server takes a snapshot.
     pub snapshot_log_bytes: u64,
-    /// The disks have room for a log of the size of a snapshot.
+    /// True if the disks report enough free space for the log to grow as large as a snapshot.
     pub has_long_logs: bool,
     /// The size of the log that is retained behind a snapshot.
     pub retained_log_bytes: u64,
@@ -239,9 +239,9 @@ pub struct Plan {
     pub dead_after_ms: u64,
     /// The memory limit of each server.
     pub max_memory_bytes: usize,
-    /// The time for which history is kept, in ms; 0: only its size counts.
+    /// The time for which the history of revisions is kept, in ms. With 0, only its size triggers a compaction.
     pub history_ms: u64,
-    /// The size of a part of a response. The budgets of the service are proportional to it.
+    /// The size of one chunk of a large response. The budgets of the service are proportional to it.
     pub part_bytes: usize,
     /// The number of executors of each server, 1 to 4.
     pub executors: usize,
@@ -251,20 +251,19 @@ pub struct Plan {
     pub holders: usize,
     /// The number of users besides root, at most [`MAX_USERS`]; 0: access control stays off.
     pub users: usize,
-    /// The time that a unit of the store's work or a turn of a call takes, in µs. A few keys stand
-    /// for thousands. The liveness phase has a lower limit.
+    /// The simulated time that one unit of the store's work, or one time slice of a call, takes, in µs. It is large, so that a few keys cost as much as thousands. The liveness phase caps it.
     pub work_us: u64,
     /// The interval at which servers verify their files and compare their stores, in ms.
     pub check_interval_ms: u64,
-    /// The time after which a leader finishes an upgrade, in ms; `None`: never.
+    /// The time after which a leader finalizes an upgrade by itself, in ms; `None`: never.
     pub finish_after_ms: Option<u64>,
     /// The number of non-voters that start beside the servers.
     pub non_voters: usize,
-    /// The machines have different priorities for leadership.
+    /// True if the machines have different priorities for leadership.
     pub has_priorities: bool,
-    /// The slow machines.
+    /// Which machines are slow, and how slow their disks, links and processors are.
     pub speeds: Speeds,
-    /// The servers have the sizes and limits of production, in place of the small ones above. Only scenarios set it.
+    /// True if the servers use the sizes and limits of production instead of the small ones in this plan. Only scripted scenarios set it.
     pub has_real_limits: bool,
     /// The procedures of the operator, in order.
     pub procedures: Vec<Procedure>,
@@ -364,17 +363,20 @@ impl Plan {
     pub fn draw(seed: u64, duration_ms: u64) -> Plan {
         let mut prng = Prng::new(seed ^ 0x706c_616e);
         let servers = MIN_SERVERS + prng.below(MAX_SERVERS - MIN_SERVERS + 1);
-        // Prefers small clusters: they are most common, and lose their majority soonest.
+        // Takes the smaller of two draws to prefer small clusters: they are the most common, and lose their majority soonest.
         let servers = servers.min(MIN_SERVERS + prng.below(MAX_SERVERS - MIN_SERVERS + 1));
+
         let share = 1 + prng.below(3);
         let faults = subset(&Fault::ALL, share, &mut prng);
         let mut requests = subset(&Request::ALL, 3, &mut prng);
         requests.extend([Request::Set, Request::Get]);
+
         let base_us = 50 << prng.below(6);
         let is_slow = Prng::new(!seed).below(8) == 0;
         let speeds = Speeds::draw(seed);
         let waits_long = is_slow || speeds.patience() > 1;
         let log_bytes = (1 << 10) << prng.below(8);
+
         Plan {
             seed,
             servers: servers as usize,
@@ -395,7 +397,7 @@ impl Plan {
             retained_log_bytes: log_bytes >> prng.below(4),
             segment_bytes: (32 << 10) << prng.below(4),
             chunk_bytes: (4 << 10) << prng.below(5),
-            // With slow round trips or disks, one entry per round trip would take too long.
+            // Slow round trips or disks always get large appends, because one entry per round trip would take too long.
             append_bytes: (1 << (22 * prng.below(3) / 2)).max(usize::from(waits_long) << 22),
             appends: 1 << (4 * prng.below(3)),
             founding: [Founding::One, Founding::Together, Founding::Majority]
@@ -410,7 +412,7 @@ impl Plan {
             part_bytes: 64 << prng.below(7),
             executors: [1, 2, 3, 4, 4][Prng::new(seed ^ 0x6578_6563).below(5) as usize],
             watchers: prng.below(4) as usize,
-            // Leases keep the log busy, and some faults need a quiet one.
+            // Half of the seeds have no lease holders, because leases keep the log busy and some faults need an idle log.
             holders: (prng.below(2) * (1 + prng.below(3))) as usize,
             users: if prng.below(3) == 0 { 1 + prng.below(MAX_USERS as u64) as usize } else { 0 },
             work_us: (1 << (2 * prng.below(7))) / 4,
@@ -424,7 +426,7 @@ impl Plan {
         }
     }
 
-    /// Returns how many voters the removal of dead ones must leave; `None` if it is disabled.
+    /// Returns the number of voters that the automatic removal of dead voters must leave, or `None` if that removal is disabled.
     #[must_use]
     pub fn spares(&self) -> Option<usize> {
         (self.dead_after_ms > 0).then_some(MIN_VOTERS)
@@ -436,8 +438,7 @@ impl Plan {
         self.max_memory_bytes < usize::MAX
     }
 
-    /// Returns the size that the disks report during the faults. In one seed of six they are nearly full, so
-    /// servers remove files, take snapshots early and hold values back.
+    /// Returns the size that the disks report during the faults, or `None` if they report none. In one seed of six the disks appear nearly full, so servers remove files, take snapshots early and pause puts.
     #[must_use]
     pub fn nominal_disk_bytes(&self) -> Option<u64> {
         let is_small = self.seed % 6 == 2 && !self.faults.is_empty();
@@ -451,25 +452,25 @@ impl Plan {
         if self.founding == Founding::Together { self.servers } else { 0 }
     }
 
-    /// Returns whether the settings of a machine let it found a cluster without `bootstrap-expect`.
+    /// Returns whether the settings of a machine let it bootstrap a cluster without `bootstrap-expect`.
     #[must_use]
     pub fn is_founder(&self, at: usize) -> bool {
         at == 0 || self.is_managed() && at < self.servers
     }
 
-    /// Returns the machines that begin as non-voters. No earlier release has that setting.
+    /// Returns the ids of the machines that begin as non-voters. Runs with an upgrade have none, because no earlier release has that setting.
     #[must_use]
     pub fn non_voter_hosts(&self) -> std::ops::Range<usize> {
         self.servers..self.servers + if self.has(Fault::Upgrade) { 0 } else { self.non_voters }
     }
 
-    /// Returns whether a tool adds, promotes and removes the members.
+    /// Returns whether the run is managed: the servers have etcd's flags, and a simulated tool adds, promotes and removes the members through etcd's API.
     #[must_use]
     pub fn is_managed(&self) -> bool {
         self.founding == Founding::Majority
     }
 
-    /// Returns whether a session sets quotas. One in four runs with sessions has it.
+    /// Returns whether the run has a session that sets prefix quotas. One in four runs with watchers or lease holders has one.
     pub(super) fn has_quotas(&self) -> bool {
         self.seed % 4 == 3 && self.watchers + self.holders > 0
     }
@@ -481,7 +482,7 @@ impl Plan {
     }
 }
 
-/// Returns a subset with each element of `all` at a chance of `quarters` out of four.
+/// Draws a subset of `all` that includes each element with a probability of `quarters` / 4.
 fn subset<T: Copy + Ord>(all: &[T], quarters: u64, prng: &mut Prng) -> BTreeSet<T> {
     all.iter().copied().filter(|_| prng.below(4) < quarters).collect()
 }
@@ -501,6 +502,7 @@ impl fmt::Display for Plan {
             self.max_requests,
             requests.join(" ")
         )?;
+
         let Plan { watchers, holders, part_bytes, executors, .. } = self;
         let memory = self.limits_memory().then_some(self.max_memory_bytes);
         writeln!(
@@ -510,6 +512,7 @@ impl fmt::Display for Plan {
         writeln!(f, "{} users, {} µs for a unit of work", self.users, self.work_us)?;
         writeln!(f, "{} non-voters; priorities: {}", self.non_voters, self.has_priorities)?;
         writeln!(f, "{:?}", self.speeds)?;
+
         if self.has(Fault::Upgrade) {
             writeln!(f, "upgrade, finished after {:?} ms", self.finish_after_ms)?;
         }

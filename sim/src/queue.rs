@@ -1,12 +1,11 @@
-//! The queue of planned events, ordered by time.
+//! The simulator's queue of scheduled events, ordered by simulated time.
 //!
-//! Events at the same time happen in the order in which they were planned, so a run depends only on
-//! its seed.
+//! Events with the same time happen in the order in which they were scheduled, so a run depends only on its seed.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-/// Planned events, the earliest first.
+/// A priority queue of scheduled events, the earliest first.
 #[derive(Debug)]
 pub(super) struct Queue<E> {
     heap: BinaryHeap<Reverse<Planned<E>>>,
@@ -16,7 +15,7 @@ pub(super) struct Queue<E> {
 #[derive(Debug)]
 struct Planned<E> {
     at_us: u64,
-    /// A counter that makes all events distinct.
+    /// Breaks ties between events with the same time, in the order of scheduling.
     order: u64,
     event: E,
 }
@@ -28,7 +27,7 @@ impl<E> Default for Queue<E> {
 }
 
 impl<E> Queue<E> {
-    /// Plans `event` for the time `at_us`.
+    /// Schedules `event` for the time `at_us`.
     pub(super) fn push(&mut self, at_us: u64, event: E) {
         self.planned += 1;
         self.heap.push(Reverse(Planned { at_us, order: self.planned, event }));

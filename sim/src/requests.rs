@@ -1,7 +1,6 @@
-//! Draws the requests for the calls of the history, and watches.
+//! Generates random API requests for the calls in the client history, and for watches.
 //!
-//! Transactions write keys of their own, so that the history of the others stays simple. They read all
-//! keys, at present and earlier revisions. Many are refused: the answer to those is checked, too.
+//! Transactions write only their own keys (`t0`, `t1`, ...), so that the history of the plain keys (`k0`, `k1`, ...) stays simple to check. Transactions read all keys, at the current and at earlier revisions. Many are rejected, and those errors are checked too.
 
 use bytes::Bytes;
 use mokv::prng::Prng;
@@ -21,25 +20,25 @@ use crate::values::encode_value;
 
 /// The number of keys that transactions write: `t0`, `t1` and so on.
 const KEYS: u64 = 12;
-/// The start of the key in the first compare of each transaction.
+/// The prefix of the key in the first compare of each generated transaction. It distinguishes them from transactions that the service builds.
 const MARK: &str = "request";
 
-/// Draws requests from a seed.
+/// Generates random requests for one call, deterministically from the seed and the call's number.
 #[derive(Debug)]
 pub(super) struct Requests {
     prng: Prng,
-    /// Identifies the request: no other one is equal.
+    /// The number of the call. It goes into compares and values, so that no two generated transactions are equal.
     number: u64,
     /// A recent revision of the store.
     revision: i64,
     /// A recent lease, or 0.
     lease: i64,
     value_bytes: usize,
-    /// It draws no ranges of keys, so that a transaction can join a group of writes.
+    /// True if the request may name only single keys and no ranges. Only such a transaction can join a worker's group of writes.
     names_single_keys: bool,
 }
 
-/// Returns whether a transaction was drawn here, and not made by the service.
+/// Returns whether a transaction comes from this generator, and was not built by the service.
 pub(super) fn is_drawn(request: &TxnRequest) -> bool {
     request.compare.first().is_some_and(|first| first.key.starts_with(MARK.as_bytes()))
 }
@@ -58,7 +57,7 @@ impl Requests {
         }
     }
 
-    /// Draws a request for a call. Most calls have two methods.
+    /// Draws the API request for a call of the history. Most calls can use either mökv's own method or etcd's equivalent.
     pub(super) fn request(&mut self, call: Call) -> service::Request {
         use service::Request as To;
         let key = call.key().as_ref().map_or_default(Key::to_string);
@@ -127,7 +126,7 @@ impl Requests {
         self.names_single_keys = self.prng.below(2) == 0;
         loop {
             let mut request = self.txn(2);
-            // This always holds, and makes the command unique.
+            // This compare is always true, because its key never exists. It makes the command unique.
             request.compare.insert(
                 0,
                 Compare {
@@ -154,6 +153,7 @@ impl Requests {
         let count_only = is_rare(prng);
         let is_earlier = is_rare(prng);
         let sort_target = if has_order { self.prng.below(5) as i32 } else { 0 };
+
         RangeRequest {
             key,
             range_end,
@@ -169,19 +169,19 @@ impl Requests {
         }
     }
 
-    /// Returns a revision near the present one, which may be compacted or not exist yet.
+    /// Draws a revision near the current one. It may already be compacted, or not exist yet.
     fn earlier(&mut self) -> i64 {
         let magnitude = self.prng.below(7);
         let back = self.prng.below(1 << magnitude) as i64;
         (self.revision + 2 - back).max(1)
     }
 
-    /// Draws a key that is not in the history.
+    /// Draws one of the keys that transactions write. The linearizability history does not cover these keys.
     pub(super) fn key(&mut self) -> Bytes {
         Bytes::from(format!("t{}", self.prng.below(KEYS)))
     }
 
-    /// Draws one key or a range of those that begin with one of `letters`.
+    /// Draws the `key` and `range_end` of a single key or of a range, among the keys that begin with one of `letters`.
     fn bounds(&mut self, letters: &[u8]) -> (Bytes, Bytes) {
         let letter = letters[self.prng.below(letters.len() as u64) as usize] as char;
         let one = format!("{letter}{}", self.prng.below(KEYS));

@@ -1,4 +1,4 @@
-//! A call as its client sees it: the request, the credential and the replies.
+//! A client call as the simulated client sees it: the request, the credential, how fast the client reads, and the events that come back.
 
 use bytes::Bytes;
 
@@ -8,16 +8,16 @@ use mokv::service::{Access, Credential, Error, Head, Request, Source};
 use mokv::store::ROOT;
 use mokv::types::{Format, NameHash};
 
-/// A call, and the behaviour of its client.
+/// A client call, and the behaviour of its client.
 #[derive(Clone, Debug)]
 pub(crate) struct Rpc {
     pub(crate) head: Head,
     pub(crate) caller: Caller,
     pub(crate) request: Request,
     pub(crate) pace: Pace,
-    /// Calls with the same number reach the same executor. Without one, a call reaches any.
+    /// Identifies the client's connection. Calls with the same number reach the same executor. With `None`, a call reaches a random executor.
     pub(crate) connection: Option<u64>,
-    /// Its entry in the history. Without one, the client gets each [`Reply`].
+    /// The call's operation in the linearizability history, whose result the client gets at the end. With `None`, the client gets each [`Reply`] as it is sent.
     pub(crate) recorded: Option<Call>,
 }
 
@@ -31,23 +31,23 @@ pub(crate) enum Caller {
 }
 
 impl Caller {
-    /// Has all rights at all times.
+    /// The credential of the root user, which has all permissions at all times.
     pub(crate) const ROOT: Caller = Caller::Certificate(ROOT);
 }
 
-/// The speed at which a client reads.
+/// The speed at which a simulated client reads its responses.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Pace {
     Fast,
     Slow,
     /// Some responses stay unread for seconds.
     Stalling,
-    /// It reads nothing.
+    /// The client never reads a response.
     #[cfg(test)]
     Stalled,
 }
 
-/// An event of a call, for its client.
+/// An event that a client receives on its call: a response message, or the end with its status.
 #[derive(Debug)]
 pub(crate) enum Reply {
     Message(Bytes),
@@ -55,7 +55,7 @@ pub(crate) enum Reply {
 }
 
 impl Rpc {
-    /// Returns a call of root without a deadline, from a fast client at the address with this number.
+    /// Creates a call by root, without a deadline, from a client that reads fast. `client` is the last byte of the client's IP address.
     pub(crate) fn new(client: u8, request: Request) -> Rpc {
         let (client, copies_values) = ([10, 1, 0, client].into(), client.is_multiple_of(2));
         let head = Head {
@@ -71,6 +71,7 @@ impl Rpc {
             request_bytes: 0,
             request_ms: 0,
         };
+
         Rpc {
             head,
             caller: Caller::Nobody,
@@ -92,7 +93,7 @@ impl Rpc {
         Rpc { caller, ..self }
     }
 
-    /// Draws the pace of the client, whether it requires a leader, and its deadline.
+    /// Draws how fast the client reads, whether the call requires a leader, and its deadline.
     pub(crate) fn vary(mut self, prng: &mut Prng) -> Rpc {
         let is_endless = self.request.method().is_endless();
         self.pace = match prng.below(if is_endless { 4 } else { 12 }) {

@@ -1,4 +1,4 @@
-//! Runs one seed from beginning to end.
+//! Runs one seed from beginning to end: the fault phase, the liveness phase, and the operator's procedures.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -17,7 +17,7 @@ use super::world::{Tally, World};
 pub struct Outcome {
     /// The plan of the run.
     pub plan: Plan,
-    /// The first violation, if any. [`hunt`] prefers one of its property.
+    /// The first violation, if any. [`hunt`] returns a violation of its target property even if others came first.
     pub violation: Option<Violation>,
     /// The hash of all events.
     pub trace_hash: u64,
@@ -37,8 +37,7 @@ pub fn run(plan: Plan, trace: Trace) -> Outcome {
     finish(World::new(sessions::of(&plan), plan, trace))
 }
 
-/// Runs a plan until the property of this name is violated. Other invariants do not end the run,
-/// so that an early check cannot hide whether a later one works.
+/// Runs a plan until the property with this name is violated. Violations of other invariants do not end the run, so that an early check cannot hide whether a later one works. The mutation tests use this.
 #[must_use]
 pub fn hunt(plan: Plan, property: &str) -> Outcome {
     let mut world = World::new(sessions::of(&plan), plan, Trace::silent());
@@ -60,12 +59,14 @@ fn finish(mut world: World) -> Outcome {
         Some(hunted) if is_hunted(&hunted) => Some(hunted),
         other => world.watch.passed.take().or(other),
     };
+
     world.say_states();
     world.tally.entries = world.watch.all_entries();
     world.tally.seen = world.watch.counts;
     let history = world.workload.history().clone();
     world.tally.unknown =
         history.operations.iter().filter(|operation| operation.answer().is_none()).count() as u64;
+
     Outcome {
         trace_hash: world.trace.hash(),
         last_lines: world.trace.lines().map(str::to_owned).collect(),
@@ -85,8 +86,9 @@ fn live(world: &mut World) -> Result<(), Violation> {
         world.run_until(until_us)?;
         nemesis.act(world);
     }
+
     nemesis.end_all(world);
-    // The closing begins with faults of its own.
+    // Waits for the end of the nemesis's quiet period, because the liveness phase begins with faults of its own.
     world.run_until(nemesis.quiet_until_us.max(world.now_us))?;
     closing::close(world)?;
     operator::act(world)

@@ -1,4 +1,4 @@
-//! One running process: the real service and replica, with a simulated disk, network and transport.
+//! One running server process: the real service and replica, with a simulated disk, network and transport.
 //!
 //! ```text
 //!   inbox ──> service ──> actions ──┬─> network, clients          (executed by the world)
@@ -6,8 +6,7 @@
 //!     +────────────── completed reads, writes <┘
 //! ```
 //!
-//! This is the simulator's counterpart of `server/executor/driver.rs`: it executes actions and decides
-//! nothing.
+//! This is the simulator's counterpart of the real event loop in `server/executor/driver.rs`. Each iteration handles the inbox and executes the resulting actions. It makes no decisions of its own.
 
 mod calls;
 mod damage;
@@ -39,19 +38,19 @@ use mokv::storage::{DiskOp, FileName, SnapshotSource};
 use mokv::store::Version;
 use mokv::types::{ClusterId, MemberChange, NodeId, Revision};
 
-/// The time to load one KiB of a snapshot into the store, in µs. A few items stand for millions.
+/// The simulated time to load one KiB of a snapshot into the store, in µs. It is large, so that a few keys load as slowly as millions.
 const LOAD_KIB_US: u64 = 20_000;
 
-/// The most turns that calls get before other inputs are handled.
+/// The most time slices that long-running calls get before the process handles other inputs.
 const WORK_TURNS: u64 = 8;
-/// The longest pause before their next turns, in µs.
+/// The longest pause before long-running calls get their next time slices, in µs.
 const WORK_PAUSE_US: u64 = 3_000;
-/// The time in which clients learn that a server drains, in µs. It accepts calls until then.
+/// The time that a GOAWAY takes to reach the clients of a draining server, in µs. The server accepts calls until then.
 const GOAWAY_US: u64 = 5_000;
-/// The interval at which a process measures its disk, in ms.
+/// The interval at which a process measures the usage of its disk, in ms.
 const INSPECT_MS: u64 = 500;
 
-/// An input of a process.
+/// An input that the world delivers to a server process.
 #[derive(Debug)]
 pub(super) enum Input {
     Replica(replica::Input),
@@ -60,33 +59,33 @@ pub(super) enum Input {
         origin: Origin,
         bytes: Bytes,
     },
-    /// A write has completed or failed.
+    /// A disk operation is due to complete or fail.
     Written(DiskQueue, DiskOp),
     Open(RequestId, Box<Rpc>),
-    /// A client sends a further message, or cancels its call.
+    /// A client sends another message on its stream. `None` cancels the call.
     Continue(RequestId, Option<Box<Request>>),
     /// A client has read a response.
     Taken(CallId),
     Deadline(CallId),
-    /// The time that the job of a call takes is over.
+    /// The simulated duration of a call's background job, such as hashing a password, is over.
     Job(CallId, Job),
-    /// The pause between the turns of calls is over.
+    /// The pause between the time slices of long-running calls is over.
     Work,
     /// The delay of the messages from one executor to another is over.
     Delayed(Channel),
-    /// All clients know that the server drains.
+    /// The GOAWAY of a draining server has reached all clients, so the server stops accepting calls.
     StopListening,
     Transfer,
     FinishUpgrade,
     Leave,
     Stay,
     Remove(NodeId),
-    /// A tool asks once for a change of the members.
+    /// A tool requests a membership change through etcd's API. The request is not retried.
     Change(Box<MemberChange>),
     Stop,
 }
 
-/// The process that waits for a reply: its host, and its number among the processes of that host.
+/// Identifies one process, such as the one that waits for a reply: its machine, and its number among the processes of that machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Origin {
     pub(super) host: usize,
@@ -101,7 +100,7 @@ impl Input {
 }
 
 impl Origin {
-    /// No process waits for a reply.
+    /// A placeholder for a sender that is not a simulated process. Replies to it are dropped.
     pub(super) const NOWHERE: Origin = Origin { host: usize::MAX, life: 0 };
 }
 
@@ -144,51 +143,51 @@ pub(super) enum Action {
         request: RequestId,
         reply: Reply,
     },
-    /// Returns this input to the process after a delay.
+    /// Delivers this input back to the same process after a delay.
     Later {
         after_us: u64,
         input: Input,
     },
-    /// Deletes the quarantines whose data the server has copied.
+    /// The server has healed, so the quarantine folders with its corrupt data can be deleted.
     Healed,
-    /// Deletes these quarantines from before a rejoin.
+    /// The server has rejoined its cluster, so these quarantine folders with its old data can be deleted.
     Rejoined(Vec<String>),
     Exit(Exit),
 }
 
-/// The guarantees that a message needs from its link.
+/// The delivery guarantees that a peer message needs from its link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// It arrives once and in order, unless the link breaks.
+    /// The message arrives once and in order, unless the link breaks.
     Ordered,
-    /// A message of Raft. It may be lost, repeated or late.
+    /// A Raft message. It may be lost, duplicated or reordered.
     Consensus,
-    /// The same, and it overtakes the messages on a busy link.
+    /// A heartbeat, vote or similar message. It has the weak guarantees of a Raft message, and overtakes the messages on a busy link.
     Urgent,
-    /// A batch of writes with the same weak guarantees.
+    /// A batch of writes that a follower forwards. Like a Raft message, it may be lost, duplicated or reordered.
     Proposal,
 }
 
 /// The reason why a process exits.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Exit {
-    /// It was told to stop, and all requests are answered.
+    /// The process was asked to stop, and has responded to all requests.
     Drained,
-    /// Its replica has ended. A removal `is_wanted` if the server or a tool has asked for it.
+    /// The replica has shut itself down. For a removal, `is_wanted` is true if the server itself or a tool requested it.
     Ended { ending: Ending, is_wanted: bool },
-    /// Its disk failed.
+    /// The process cannot continue, for example because its disk failed.
     Fenced(String),
-    /// Its snapshot is damaged, or its store differs. It starts again to heal.
+    /// The process found corrupt files, or its store differs from those of the other members. It restarts to heal.
     Damaged { is_on_disk: bool },
 }
 
-/// The environment of a process during one turn.
+/// The environment of a process during one iteration of its event loop.
 pub(super) struct Turn<'a> {
     pub(super) disk: &'a mut SimDisk,
     pub(super) watch: &'a mut Watch,
     pub(super) trace: &'a mut Trace,
     pub(super) prng: &'a mut Prng,
-    /// True if all clients read fast.
+    /// True once the fault phase is over. All clients then read fast, and no executor is slow.
     pub(super) is_calm: bool,
     pub(super) now_us: u64,
     /// The monotonic clock of the machine.
@@ -198,48 +197,48 @@ pub(super) struct Turn<'a> {
     /// True if timers are handled before all inputs.
     pub(super) timers_first: bool,
     pub(super) actions: Vec<Action>,
-    /// The work of the turn: the units of the store's meter, and one for each turn of a call.
+    /// The work done in this iteration: the units of the store's work meter, plus one for each time slice of a call. The world converts it to simulated time.
     pub(super) work: u64,
 }
 
-/// A running process.
+/// A running server process: the real service and replica, and the state of their simulated driver.
 pub(super) struct Server {
     pub(super) id: NodeId,
     pub(super) service: Service,
     mesh: Mesh,
-    /// The store was hashed since the shards were last compared with it.
+    /// True if the store was hashed since the workers' shards were last compared with it.
     is_comparison_due: bool,
-    /// The revision at which the sums of the prefixes were last checked.
+    /// The revision and the number of quotas when the usage of the prefix quotas was last checked.
     summed_at: Option<(Revision, usize)>,
     calls: BTreeMap<CallId, Open>,
-    /// True until [`Input::Work`] arrives.
+    /// True while long-running calls get no time slices. [`Input::Work`] ends the pause.
     is_work_paused: bool,
     is_listening: bool,
-    /// It has an audit log, and from time to time an operator who looks at `mokv top`.
+    /// True if the server writes an audit log, and is polled from time to time as by `mokv top`.
     is_observed: bool,
     /// True once the replica takes no more requests.
     is_stopped: bool,
     inbox: VecDeque<Input>,
     is_stopping: bool,
-    /// The reason why it will exit once it is drained.
+    /// The reason that the process reports when it exits after draining.
     why: Exit,
-    /// True if it has learned of a removal that it had not asked for.
+    /// True if the server has learned that it was removed without having requested it.
     is_dismissed: bool,
-    /// The term and the target of its last transfer by priority.
+    /// The term and the target of the last leadership transfer that this server started because of leader priorities.
     pub(super) preferred: Option<(mokv::types::Term, NodeId)>,
-    /// True until it has deleted the quarantines that stand for its data.
+    /// True while the server heals: until it has copied the data from its cluster and deleted its quarantined files.
     pub(super) is_healing: bool,
-    /// Its data is a restored copy, which belongs to no cluster.
+    /// True if the server's data is a restored backup that belongs to no cluster yet.
     pub(super) is_restored: bool,
-    /// True if its disk failed: it handles nothing more.
+    /// True once the process has decided to exit at once, for example after a disk error. It handles nothing more.
     is_fenced: bool,
-    /// The version in its store that faulty memory has left.
+    /// The version of a key that the simulator has corrupted in this server's memory.
     flipped: Option<Version>,
-    /// The versions that its last snapshot has got.
+    /// The versions that the snapshot in progress has read from the store so far, for comparison with the model.
     viewed: Vec<Version>,
-    /// The last block of the log that it may have acknowledged.
+    /// The last block of the log that this server may have acknowledged to a leader or client.
     acknowledged: Option<Block>,
-    /// The time at which it next measures its disk.
+    /// The time at which the process next measures the usage of its disk.
     inspect_at_ms: u64,
 }
 
@@ -279,22 +278,22 @@ impl Server {
         }
     }
 
-    /// Queues an input for the next turn.
+    /// Queues an input for the next iteration of the event loop.
     pub(super) fn receive(&mut self, input: Input) {
         self.inbox.push_back(input);
     }
 
-    /// Returns the cluster that it is a member of.
+    /// Returns the cluster that this server is a member of, if any.
     pub(super) fn cluster(&self) -> Option<ClusterId> {
         self.service.replica().gossip().member(self.id)?.cluster.filter(|_| !self.is_restored)
     }
 
-    /// Returns whether it was told to stop, or is about to exit because it was removed.
+    /// Returns whether the process was asked to stop, or is about to exit because it was removed.
     pub(super) fn is_stopping(&self) -> bool {
         self.is_stopping || self.inbox.iter().any(|input| matches!(input, Input::Stop))
     }
 
-    /// Handles all inputs and executes the resulting actions.
+    /// Runs one iteration of the event loop: handles all inputs, and executes the resulting actions.
     pub(super) fn run(&mut self, turn: &mut Turn<'_>) {
         if turn.now_ms >= self.inspect_at_ms {
             self.inspect_at_ms = turn.now_ms + INSPECT_MS;
@@ -306,6 +305,7 @@ impl Server {
         let metered = self.service.replica().store().work();
         turn.watch.begins_turn(self.id, self.service.replica());
         self.excuse_unknown_outcomes();
+
         if turn.timers_first {
             self.handle_all(VecDeque::new(), turn);
         }
@@ -316,18 +316,23 @@ impl Server {
         } else {
             self.handle_all(inbox, turn);
         }
+
         turn.work += self.service.replica().store().work() - metered;
         self.check_sums(turn);
         if !self.service.has_withdrawals() {
             turn.watch.has_withdrawn(self.id);
         }
+
+        // A draining server stops its replica only after the last call has ended and left its lock queue.
         if !self.is_listening
             && self.calls.is_empty()
             && !self.service.is_withdrawing(turn.now_ms)
-            && !std::mem::replace(&mut self.is_stopped, true)
-        {
-            self.service.tell(replica::Input::Stop, turn.now_ms);
+            && !self.is_stopped
+            {
+                self.is_stopped = true;
+                self.service.tell(replica::Input::Stop, turn.now_ms);
         }
+
         if self.is_stopped && !self.is_fenced && self.service.replica().is_drained() {
             self.check_last_mark(turn);
             turn.watch.stops(self.id, self.service.replica());
@@ -335,6 +340,7 @@ impl Server {
         }
     }
 
+    /// Handles `inputs` and the timers, and then advances the service until it has nothing left to do.
     fn handle_all(&mut self, inputs: VecDeque<Input>, turn: &mut Turn<'_>) {
         for input in inputs {
             if self.is_fenced {
@@ -343,14 +349,17 @@ impl Server {
             self.handle(input, turn);
             self.execute_workers(turn);
         }
+
         if self.is_fenced {
             return;
         }
+
         self.exchange(turn);
         if self.is_observed && turn.now_ms % 30_000 < 5_000 {
             self.service.tamper().ask_for_usage(turn.now_ms);
         }
         self.service.tick(turn.now_ms);
+
         let mut has_more = true;
         while has_more && !self.is_fenced {
             self.excuse_unknown_outcomes();
@@ -359,16 +368,19 @@ impl Server {
                     reads.iter().for_each(|id| turn.watch.serves(request_of(*id), replica));
                 }
             });
+
             while let Some(action) = self.service.poll_replica() {
                 self.execute(action, turn);
                 if self.is_fenced {
                     return;
                 }
             }
+
             turn.watch.stepped(self.id, self.service.replica());
             if !self.is_flipped() {
                 turn.watch.shows(self.id, self.service.replica());
             }
+
             has_more |= self.work(turn) | self.execute_calls(turn);
             self.compare_shards(turn);
             has_more |= self.exchange(turn);
@@ -376,17 +388,19 @@ impl Server {
         self.check_rest(turn);
     }
 
-    /// Gives a few calls their turns. Returns whether any had one.
+    /// Gives a random number of time slices to long-running calls, and schedules a pause if work remains. Returns false if no work was due.
     fn work(&mut self, turn: &mut Turn<'_>) -> bool {
         if self.is_work_paused || !self.service.has_work() {
             return false;
         }
+
         for _ in 0..turn.prng.below(WORK_TURNS + 1) {
             if self.service.has_work() {
                 self.service.work(turn.now_ms);
                 turn.work += 1;
             }
         }
+
         if self.service.has_work() {
             self.is_work_paused = true;
             turn.actions.push(Action::Later {
@@ -427,17 +441,17 @@ impl Server {
             Input::Delayed(channel) => self.mesh.release(channel),
             Input::StopListening => self.stop_listening(now_ms),
             Input::Transfer => {
-                // Only the leader accepts this; the operator asks all servers.
+                // Only the leader accepts a transfer. The nemesis asks all servers, so errors are expected.
                 let _ = service.tamper().transfer_leadership(None, now_ms);
             }
             Input::Leave => {
-                // The last voter and a server without a cluster refuse this.
+                // The last voter and a server without a cluster reject the request, which is expected.
                 let _ = service.tamper().leave(true, now_ms);
             }
             Input::FinishUpgrade => drop(service.tamper().finish_upgrade(now_ms)),
             Input::Stay => service.tamper().stay(None),
             Input::Remove(id) => {
-                // A server refuses this if it knows no leader, or the member is alive.
+                // A server rejects the removal if it has no leader or the member is alive, which is expected.
                 let _ = service.tamper().remove(id, true, now_ms);
             }
             Input::Change(mut change) => service.tamper().ask_for_change(&mut change, now_ms),
@@ -491,6 +505,7 @@ impl Server {
             PeerMessage::Propose(_) => Kind::Proposal,
             _ => Kind::Ordered,
         };
+
         turn.say(|| format!("to {to}: {}", message_line(message)), self.id);
         let mut bytes = BytesMut::new();
         message.encode(&mut bytes);
@@ -504,18 +519,20 @@ impl Server {
             Some(_) => turn.watch.counts.add(Seen::FollowerFromDisk),
             None => {}
         }
+
         let mut after_us = turn.disk.read_delay_us();
         if self.service.replica().is_loading() {
             let len_bytes = result.as_ref().map_or(0, Bytes::len) as u64;
             after_us += LOAD_KIB_US * len_bytes / 1024;
         }
+
         turn.actions.push(Action::Later {
             after_us,
             input: Input::Replica(replica::Input::FileRead(Box::new(read), result)),
         });
     }
 
-    /// Traces an event. A rejected message is a violation, because all servers here are correct.
+    /// Passes an event of the replica to the invariant checker and the trace. A rejected peer message is a violation, because no simulated server sends invalid messages.
     fn note(&mut self, event: &Event, turn: &mut Turn<'_>) {
         match event {
             Event::BadMessage { from, cause } => {
@@ -539,9 +556,11 @@ impl Server {
             Event::Removed | Event::TimedOut => self.is_dismissed = true,
             _ => {}
         }
+
         turn.say(|| event_line(event), self.id);
     }
 
+    /// Reports an internal step of the replica, such as a persisted or applied entry, to the invariant checker.
     fn check(&mut self, step: &Step, turn: &mut Turn<'_>) {
         match step {
             Step::Persist(persist) => turn.watch.persists(self.id, persist, self.service.replica()),
@@ -568,14 +587,16 @@ impl Server {
         }
     }
 
-    /// Drains a removed server. Any other exits at once.
+    /// Begins the exit that the replica has requested. A removed server drains its calls first. For any other reason, the process exits at once.
     fn end_with(&mut self, ending: Ending, turn: &mut Turn<'_>) {
         let drains = matches!(ending, Ending::Removed(_));
         self.why = Exit::Ended { ending, is_wanted: !self.is_dismissed };
         self.is_stopping = true;
         self.is_stopped = true;
         self.is_fenced = !drains;
-        turn.actions.extend((!drains).then(|| Action::Exit(self.why.clone())));
+        if !drains {
+            turn.actions.push(Action::Exit(self.why.clone()));
+        }
     }
 
     fn guard(&mut self, turn: &mut Turn<'_>) {

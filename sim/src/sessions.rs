@@ -1,7 +1,6 @@
-//! Clients with state: watchers, holders of leases and locks, an administrator, and a team with quotas.
+//! Sessions are simulated clients with state: watchers, holders of leases and locks, an administrator, and a tenant with quotas.
 //!
-//! They are not in the history. Each checks its responses against the [model](crate::model) as
-//! they arrive. Their messages have no latency, so that a lease gets no time to spare.
+//! Their calls are not in the linearizability history. Instead, each session checks its responses against the [model](crate::model) of the store as they arrive. Their messages have no network latency, so that the checks of lease lifetimes need no tolerance.
 
 mod admin;
 mod holder;

@@ -18,19 +18,19 @@ use std::collections::BTreeSet;
 
 use super::plan::{Plan, Request};
 
-/// The most runs of a search.
+/// The most simulation runs that shrinking one plan may take.
 pub const MAX_TRIES: usize = 600;
-/// The number of seeds with which a smaller plan is tried.
+/// The number of consecutive seeds with which each smaller plan is tried.
 const SEEDS_A_PLAN: u64 = 3;
-/// The unit of durations, in ms: a hundredth of a minute.
+/// The granularity of shortened durations, in ms. It is a hundredth of a minute, because `--minutes` must be able to state them.
 const DURATION_STEP_MS: u64 = 600;
 /// The fewest servers of a cluster that tolerates the loss of one.
 const MIN_SERVERS: usize = 3;
 
-/// Returns plans that are smaller than a given one in some dimension, the smallest first.
+/// One way to shrink a plan. It returns candidates that are smaller in one dimension, the smallest first.
 type Cut = fn(&Plan) -> Vec<Plan>;
 
-/// Duration comes first, because a shorter run makes all further tries cheaper.
+/// The ways to shrink a plan, in the order in which they are tried. Duration comes first, because a shorter run makes all later tries cheaper.
 const CUTS: [Cut; 8] = [
     shorter,
     fewer_procedures,
@@ -42,12 +42,12 @@ const CUTS: [Cut; 8] = [
     fewer_requests,
 ];
 
-/// The result of a search.
+/// The result of shrinking a plan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Shrunk {
     /// The smallest failing plan that was found.
     pub plan: Plan,
-    /// The number of runs of the search.
+    /// The number of simulation runs that shrinking took.
     pub tries: usize,
 }
 
@@ -68,7 +68,7 @@ pub fn shrink(plan: Plan, fails: impl FnMut(&Plan) -> bool) -> Shrunk {
     }
 }
 
-/// Runs plans, and counts the runs.
+/// Runs candidate plans, and counts the runs.
 struct Search<F> {
     fails: F,
     tries: usize,
@@ -114,7 +114,7 @@ fn fewer_faults(plan: &Plan) -> Vec<Plan> {
     cuts.map(|faults| Plan { faults, ..plan.clone() }).collect()
 }
 
-/// Keeps at least one kind of request, because an idle cluster reveals little.
+/// Returns plans with fewer kinds of requests. Each keeps at least one kind, because an idle cluster reveals little.
 fn fewer_kinds(plan: &Plan) -> Vec<Plan> {
     let cuts = smaller_sets::<Request>(&plan.requests).into_iter();
     let cuts = cuts.filter(|requests| !requests.is_empty());
@@ -145,7 +145,7 @@ fn fewer_requests(plan: &Plan) -> Vec<Plan> {
     cuts.map(|requests| Plan { max_requests: requests as usize, ..plan.clone() }).collect()
 }
 
-/// Returns numbers from `least` towards `number`: a half, three quarters, seven eighths of the way.
+/// Returns up to four numbers below `number`: `least`, and then the points a half, three quarters and seven eighths of the way from there to `number`.
 fn smaller_numbers(number: u64, least: u64) -> Vec<u64> {
     let mut numbers = Vec::new();
     let mut away = number.saturating_sub(least);
@@ -156,7 +156,7 @@ fn smaller_numbers(number: u64, least: u64) -> Vec<u64> {
     numbers
 }
 
-/// Returns `set` without all elements, without each half, without each quarter, and so on.
+/// Returns ever larger subsets of `set`: the empty set, then `set` without each half, without each quarter, and so on.
 fn smaller_sets<T: Copy + Ord>(set: &BTreeSet<T>) -> Vec<BTreeSet<T>> {
     let all: Vec<T> = set.iter().copied().collect();
     let mut sets = Vec::new();

@@ -1,4 +1,4 @@
-//! The speeds of the machines of a run. They last through the liveness phase.
+//! Slow machines: their disks, links and processors. Unlike injected faults, this slowness lasts for the whole run, including the liveness phase.
 
 use std::fmt;
 
@@ -10,25 +10,25 @@ const MAX_FLUSH_US: u64 = 2_000_000;
 const MAX_ROUND_TRIP_US: u64 = 1_000_000;
 /// The least bandwidth, in Mbit/s.
 const MIN_MBITS: u64 = 10;
-/// A byte of a key or value stands for this many.
+/// For the transmission time, each byte of a key or value counts as this many bytes, because simulated values are small.
 const BYTE_FACTOR: u64 = 100;
-/// The size of a message without keys and values, at most.
+/// The largest size of a message without keys and values. Only the bytes beyond it are scaled up.
 const HEADER_BYTES: u64 = 128;
-/// A throttled process runs at the start of each period of this length, in µs, as under Linux.
+/// The period of CPU throttling, in µs, as in Linux's cgroups. A throttled process runs only at the start of each period.
 const PERIOD_US: u64 = 100_000;
 
-/// The speeds of the slow machines. The default is that no machine is slow.
+/// Selects the slow machines of a run, and defines how slow they are. By default no machine is slow.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Speeds {
-    /// A bit for each slow machine.
+    /// A bit mask of the slow machines, by machine id.
     pub hosts: u64,
-    /// The duration of a flush, in µs.
+    /// The extra duration of each flush on a slow machine, in µs.
     pub flush_us: u64,
-    /// The further time of a round trip to or from one, in µs.
+    /// The extra round-trip time to or from a slow machine, in µs.
     pub round_trip_us: u64,
-    /// The bandwidth of their links, in Mbit/s; 0: no limit.
+    /// The bandwidth of the links of a slow machine, in Mbit/s; 0: no limit.
     pub mbits: u64,
-    /// They have one in this many parts of a core; 0: all of it.
+    /// A slow machine gets the fraction 1 / `core_parts` of a CPU core; 0: a whole core.
     pub core_parts: u64,
 }
 
@@ -42,12 +42,14 @@ impl Speeds {
         core_parts: 10,
     };
 
-    /// Draws the speeds of a seed. One in four has slow machines: all or some, in one or more ways.
+    /// Draws the speeds of a seed. In one seed of four, all or some machines have a slow disk, high latency, low bandwidth, little CPU, or several of these.
     pub(super) fn draw(seed: u64) -> Speeds {
         let mut prng = Prng::new(seed ^ 0x7370_6565);
         if prng.below(4) > 0 {
             return Speeds::default();
         }
+
+        // One bit for each of the four slow resources. One bit is always set, and each other bit with a chance of one in four.
         let ways = 1 << prng.below(4) | prng.below(16) & prng.below(16);
         let has = |way: u64| ways >> way & 1;
         Speeds {
@@ -59,31 +61,32 @@ impl Speeds {
         }
     }
 
-    /// Returns the speeds of one machine.
+    /// Returns these speeds if `host` is a slow machine, and otherwise the default speeds.
     pub(super) fn of(self, host: usize) -> Speeds {
         if self.hosts >> host & 1 == 1 { self } else { Speeds::default() }
     }
 
-    /// Returns the speeds of the path between two machines.
+    /// Returns the speeds of the path between two machines, which is slow if either machine is.
     pub(super) fn between(self, (from, to): (usize, usize)) -> Speeds {
         if self.of(from).hosts == 0 { self.of(to) } else { self }
     }
 
-    /// Returns the time for which a message occupies its link, in µs.
+    /// Returns the time that sending `len_bytes` takes at this bandwidth, in µs.
     pub(super) fn transmit_us(self, len_bytes: usize) -> u64 {
         let len_bytes = len_bytes as u64;
         let bits = 8 * (len_bytes + BYTE_FACTOR * len_bytes.saturating_sub(HEADER_BYTES));
         bits.checked_div(self.mbits).unwrap_or(0)
     }
 
-    /// Returns the first time from `now_us` on at which the process of `host` may run.
+    /// Returns the first time from `now_us` on at which CPU throttling lets the process of `host` run.
     pub(super) fn runs_at_us(self, host: usize, now_us: u64) -> u64 {
+        // Each machine's periods have their own phase, so that the machines do not all run at the same time.
         let within_us = (now_us + host as u64 * 37_000) % PERIOD_US;
         let is_throttled = within_us >= PERIOD_US / self.core_parts.max(1);
         if is_throttled { now_us + PERIOD_US - within_us } else { now_us }
     }
 
-    /// Returns the factor by which the limits of the liveness phase grow.
+    /// Returns the factor by which the timeouts of liveness checks are multiplied, so that slow machines have enough time.
     pub(super) fn patience(self) -> u64 {
         let thin = u64::from(self.mbits > 0);
         1 + self.flush_us / 100_000 + self.round_trip_us / 100_000 + 4 * thin + self.core_parts / 2

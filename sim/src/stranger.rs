@@ -1,7 +1,6 @@
-//! A member of another cluster that contacts all servers, as after a mistake in its configuration.
+//! A simulated member of another cluster that contacts all servers, as it would after an error in its configuration.
 //!
-//! It uses the same protocol and sends valid packets and push-pulls. Every message contains the id
-//! of its cluster, so no server may add the stranger to its members or be affected otherwise.
+//! It runs the real gossip protocol, and sends valid packets and push-pulls. Every message contains the id of its own cluster, so no server may add it to its members or be affected in any other way.
 
 use std::net::SocketAddr;
 
@@ -12,19 +11,19 @@ use mokv::gossip::{Config, Effect, Gossip, Identity};
 use mokv::prng::Prng;
 use mokv::types::{ClusterId, NodeId};
 
-/// Its identity, which no server of the cluster under test has.
+/// The node id of the foreign peer. No server of the cluster under test has this id.
 pub(super) const STRANGER: NodeId = NodeId(u64::MAX);
-/// The interval between its push-pulls with all servers, in ms.
+/// The interval at which the foreign peer tries to join all servers with a push-pull, in ms.
 const ASK_INTERVAL_MS: u64 = 20_000;
 
-/// The member of another cluster.
+/// A member of another cluster, which gossips with the servers under test.
 #[derive(Debug)]
 pub(super) struct Stranger {
     gossip: Gossip,
     ask_at_ms: u64,
 }
 
-/// A message that it sends.
+/// A gossip message that the foreign peer sends.
 #[derive(Debug)]
 pub(super) enum Sent {
     Packet { to: String, bytes: Bytes },
@@ -47,12 +46,12 @@ impl Stranger {
         Stranger { gossip, ask_at_ms: now_us / 1_000 }
     }
 
-    /// Returns its address.
+    /// Returns the socket address of the foreign peer.
     pub(super) fn addr() -> SocketAddr {
         ([10, 9, 9, 250], 8401).into()
     }
 
-    /// Returns the messages that it sends now, and the time of the next call, in µs.
+    /// Advances the foreign peer's gossip. Returns the messages to send now, and the time at which to call this again, in µs.
     pub(super) fn act(&mut self, hosts: &[String], now_us: u64) -> (Vec<Sent>, u64) {
         let now_ms = now_us / 1_000;
         self.gossip.tick(now_ms);
@@ -60,6 +59,7 @@ impl Stranger {
             self.ask_at_ms = now_ms + ASK_INTERVAL_MS;
             self.gossip.join(hosts, now_ms);
         }
+
         let mut sent = Vec::new();
         while let Some(effect) = self.gossip.poll() {
             match effect {
@@ -68,6 +68,7 @@ impl Stranger {
                 Effect::Changed(_) => {}
             }
         }
+
         (sent, now_us + ASK_INTERVAL_MS * 1_000)
     }
 }

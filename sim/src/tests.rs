@@ -1,5 +1,4 @@
-//! Runs a few fixed seeds in every `make test-all`. They are short enough for a build without
-//! optimization. The `sim` program runs many more, for longer.
+//! Runs a few fixed seeds in every `make test-all`. They are short enough for a build without optimization. The `sim` program runs many more seeds, for longer.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +8,7 @@ use super::trace::Trace;
 use super::{Outcome, Seen, Tally, run};
 
 const SEEDS: u64 = 24;
-/// Further seeds, for events that those lack.
+/// Extra seeds that reach rare situations which the first `SEEDS` seeds miss.
 const RARE_SEEDS: [u64; 10] = [24, 30, 31, 33, 34, 48, 72, 89, 105, 114];
 const DURATION_MS: u64 = 40_000;
 
@@ -41,14 +40,13 @@ fn a_few_seeds_inject_every_fault_and_find_no_violation() {
     }
 }
 
-/// After a force, a member's listed address is not its advertised one, and round trips of a second make it suspect.
+/// Regression seed: after a forced recovery, a member's address in the member list differs from its advertised one, and round trips of a second make gossip suspect it. A copy must still not dial the original at the listed address.
 #[test]
 fn a_copy_that_suspects_another_dials_no_original_at_its_listed_address() {
     assert_eq!(silently(Plan::draw(1_799_172_000_438, 60_000)).violation, None);
 }
 
-/// A voter moves during a forced recovery, and emptied machines must join. The order of these events shifts with
-/// the code, so `scenarios/supervised.rs` fixes the one in which a list is outdated.
+/// Regression seed: a voter changes its address during a forced recovery, and wiped machines must still join. The order of a seed's events shifts with the code, so `scenarios/supervised.rs` also scripts the order in which an `--initial-cluster` is outdated.
 #[test]
 fn emptied_servers_join_after_a_voter_has_moved() {
     assert_eq!(silently(Plan::draw(411_432, 60_000)).violation, None);

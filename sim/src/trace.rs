@@ -6,16 +6,15 @@ use std::fmt;
 /// The most lines that are kept.
 const MAX_LINES: usize = 200;
 
-/// The trace of a run. Two runs of a seed have the same hash, unless the run depends on more than
-/// the seed.
+/// The trace of a run. Two runs of a seed must have the same hash. Different hashes show that the simulation is not deterministic.
 #[derive(Debug)]
 pub struct Trace {
     hash: u64,
-    /// True if text is kept. It costs more than the run itself.
+    /// True if lines of text are formatted and kept. That takes more time than the simulation itself.
     keeps_text: bool,
     /// Prints each line as it is added, if set.
     prints: Option<fn(&str)>,
-    /// At most [`MAX_LINES`].
+    /// The most recent lines, at most [`MAX_LINES`].
     lines: VecDeque<String>,
 }
 
@@ -51,7 +50,7 @@ impl Trace {
         self.note(u64::from(crc32fast::hash(bytes)) << 8 | 1);
     }
 
-    /// Adds a line, if text is kept.
+    /// Adds a line to the trace. `text` is called only if the trace keeps text.
     pub(super) fn line(&mut self, now_us: u64, text: impl FnOnce() -> String) {
         if self.keeps_text {
             self.keep(now_us, &text());

@@ -17,12 +17,12 @@ pub(super) fn decode_value(bytes: &[u8]) -> Value {
     Value(bytes.first_chunk().map_or(0, |id| u64::from_le_bytes(*id)))
 }
 
-/// Decodes a key of the history. Transactions and sessions write others.
+/// Decodes a key of the linearizability history, such as `k3`. Returns `None` for the keys that transactions and sessions write.
 pub(super) fn decode_key(bytes: &[u8]) -> Option<Key> {
     str::from_utf8(bytes).ok()?.strip_prefix('k')?.parse().ok().map(Key)
 }
 
-/// Returns the key of a candidate for a lock.
+/// Returns the key that the holder of `lease` has in the queue of the lock `name`.
 pub(super) fn lock_key(name: &[u8], lease: i64) -> Bytes {
     [name, format!("/{lease:x}").as_bytes()].concat().into()
 }
@@ -32,7 +32,7 @@ pub(super) fn decode<M: Message + Default>(message: &Bytes) -> Result<M, String>
     M::decode(message.clone()).map_err(|error| error.to_string())
 }
 
-/// Decodes a response that must have one message.
+/// Decodes a response that must consist of exactly one message.
 pub(super) fn decode_only<M: Message + Default>(messages: &[Bytes]) -> Result<M, String> {
     match messages {
         [message] => decode(message),

@@ -17,12 +17,11 @@ pub enum Property {
     Monotonicity,
     /// Acknowledged data is on the server's disk, and committed entries are on a majority of disks.
     Durability,
-    /// No snapshot, clean stop, or applied change of the members or the format is ahead of the server's own log.
+    /// A server's own log durably holds an entry before the server includes it in a snapshot, stops cleanly after applying it, or applies it as a change of the members or the format.
     LogFirst,
-    /// The revision that a member shows never falls, also across restarts.
+    /// The revision that a member reports to clients never decreases, not even across restarts.
     Revisions,
-    /// No revision is used again after a restore, a recovery or a force. With wrong wall clocks, that excludes the
-    /// revisions of an earlier bump.
+    /// No revision is used again after a restore or a forced recovery. If wall clocks are wrong, the revisions after an earlier revision bump are exempt.
     FreshRevisions,
     /// At most one membership change is in progress (§6).
     OneChange,
@@ -32,53 +31,51 @@ pub enum Property {
     VotersFloor,
     /// A removed server does not become a member again.
     Removal,
-    /// A reservation is taken once, a learner waits for its promotion, and a removed URL stays out.
+    /// For members that a tool manages: a reserved member entry is taken only once, a learner votes only after its promotion, and the URL of a removed member cannot rejoin until it is added again.
     Seats,
-    /// One founding or restore gives one cluster that acknowledges writes.
+    /// One bootstrap or restore creates only one cluster that acknowledges writes.
     OneCluster,
-    /// A member of a cluster that was forced anew stops once it reaches its successor. No other member does.
+    /// After a forced recovery, a member of the old cluster stops once it reaches the new cluster. No other member is fenced.
     Succession,
-    /// Only the operator deletes the last copy of acknowledged data.
+    /// No server deletes the last copy of acknowledged data. Only the operator may do that.
     LastCopy,
-    /// A restore is used or refused, never ignored.
+    /// A server either uses a restored backup or fails to start. It never ignores the restore.
     Restore,
-    /// A server that does not serve names a remedy, and that remedy works.
+    /// A server that does not serve reports a remedy, and that remedy works.
     Remedy,
-    /// A force flag that was refused does not act at a later start.
+    /// A `force-new-cluster` flag that was rejected at one start does not take effect at a later start.
     Verdict,
-    /// A completed procedure ends in a serving cluster without a remedy.
+    /// Once all steps of an unattended procedure are done, a cluster serves without further help from the operator.
     Completion,
-    /// Recovery succeeds if the data directory is undamaged, and reports damage otherwise.
+    /// Recovery succeeds if the data directory is intact, and reports corruption otherwise.
     Recovery,
-    /// Servers find the damage that exists, and no other. None discards data without a majority.
+    /// Servers detect the corruption that exists, and report none that does not. No server discards its data unless a majority can do without it.
     Healing,
-    /// Each request is answered truthfully.
+    /// Each response agrees with the model of the store.
     Answers,
     /// Each call ends exactly once, and then holds no budget, watcher, timer or history.
     Calls,
-    /// A watch gets its events in order, once and in whole revisions, or learns of their compaction. That
-    /// also holds if it resumes below the compaction, or gets the progress response of a stopping member.
+    /// A watch gets its events in order, exactly once and in whole revisions, or is notified that they were compacted. This also holds if it resumes below the compacted revision, or gets the progress response of a stopping member.
     Watches,
-    /// A snapshot has the keys and the history of its revisions, whatever is written and compacted meanwhile.
+    /// A snapshot has exactly the keys and the history of its revisions, whatever is written and compacted while it is taken.
     Views,
     /// A lease lives for its TTL after each renewal, and ends once it is abandoned.
     Leases,
-    /// A lock has one holder at a time, and passes to the next candidate. It is released if all
-    /// calls of its holder are withdrawn, and only then.
+    /// A lock has one holder at a time, and passes to the next candidate. The server releases a lock if all lock calls of its holder ended without delivering the grant, and never withdraws a grant that was delivered.
     Locks,
-    /// The sum of each quota is that of its keys. No accepted write passes a quota, and no refused one would have fitted.
+    /// The used bytes of each prefix quota equal the size of its keys. No accepted write exceeds a quota, and no rejected write would have fitted.
     Quotas,
-    /// Nothing is read or written without the right, and no caller with the right is refused.
+    /// Nothing is read or written without permission, and no caller with permission is rejected.
     Access,
     /// The history of the clients is linearizable (Herlihy and Wing 1990).
     Linearizability,
     /// A healthy majority commits, and a healthy cluster converges.
     Liveness,
-    /// A voter that stays ready serves.
+    /// A voter that keeps reporting that it is ready also serves requests.
     Serving,
-    /// A surviving member knows the outcome of its writes, and no call fails with the leader.
+    /// When the leader fails, calls on the surviving members do not fail with it, and those members learn the outcome of their writes.
     Failover,
-    /// Connected members consider each other alive, and failed ones dead (SWIM §3).
+    /// Gossip reports connected members as alive, and failed members as dead (SWIM §3).
     Membership,
     /// No server sends a message that another must reject.
     Messages,
@@ -96,7 +93,7 @@ pub struct Violation {
 }
 
 impl Property {
-    /// Returns its name in reports.
+    /// Returns the name of the property in reports, in `--first-failure` and in `mutations.toml`.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {

@@ -1,13 +1,10 @@
-//! Clients that send requests to random members, and record the answers.
+//! The client workload: simulated clients send requests to random members, and record the responses in the history for the linearizability checker.
 //!
 //! ```text
-//!   idle ── picks a request and a member ──> waiting ── answer or timeout ──> idle
+//!   idle ── picks a request and a member ──> waiting ── response or timeout ──> idle
 //! ```
 //!
-//! Each client has one open request. After a write of unknown outcome it continues as a new client,
-//! because the write may still take effect at any time. Every value is written once. Requests come
-//! in bursts around faults, many of them to the affected machine. The number of requests per run is
-//! limited, because the checker could not handle more. They are spread over the time of the run.
+//! Each client has at most one open request. After a request with an unknown outcome, the client continues as a new process of the history, as in Jepsen, because a write may still take effect at any time. Every value is written only once. Requests come in bursts around faults, many of them to the affected machine. The number of requests per run is limited, because the checker could not handle more, and they are spread over the duration of the run.
 
 use std::collections::BTreeMap;
 
@@ -15,15 +12,15 @@ use super::history::{Call, History, Key, OperationId, Return, Value};
 use super::plan::{Plan, Request};
 use mokv::prng::Prng;
 
-/// The least and the greatest timeout of a client, in µs. Some are shorter than the servers' ones.
+/// The shortest and the longest timeout of a client, in µs. Some timeouts are shorter than those of the servers.
 const PATIENCE_US: (u64, u64) = (500_000, 8_000_000);
 /// The longest pause between two requests of a client in a burst, in µs.
 const BUSY_PAUSE_US: u64 = 20_000;
-/// The longest pause at other times, in µs.
+/// The longest pause between two requests of a client outside a burst, in µs.
 const IDLE_PAUSE_US: u64 = 20_000_000;
 /// The longest burst, in µs.
 const BURST_US: u64 = 1_500_000;
-/// The number of requests that may be sent ahead of the even distribution over time.
+/// Requests are spread evenly over the run, but the clients may get this many requests ahead of that schedule.
 const HEAD_START: u64 = 60;
 /// The number of requests during a procedure of the operator, and the time over which they are spread, in µs.
 const RESUMED_REQUESTS: usize = 200;
@@ -34,7 +31,7 @@ const RESUMED_US: u64 = 20_000_000;
 pub(super) struct Workload {
     prng: Prng,
     history: History,
-    /// The history from before the operator's first procedure. Later ones span several clusters.
+    /// The history from before the operator's first procedure, once a procedure has begun. Only this history can be checked, because later ones span several clusters.
     checked: Option<History>,
     clients: Vec<Client>,
     kinds: Vec<Request>,
@@ -46,23 +43,24 @@ pub(super) struct Workload {
     duration_us: u64,
     next_value: u64,
     next_request: u64,
-    /// The number of client names used so far.
+    /// The next unused process number of the history.
     names: u32,
     burst_until_us: u64,
     /// The machine that half of the requests go to.
     focus: Option<usize>,
-    /// Unanswered requests.
+    /// The requests that have no response yet.
     open: BTreeMap<RequestId, Open>,
 }
 
 #[derive(Debug)]
 struct Client {
+    /// The client's current process number in the history.
     name: u32,
-    /// Its open request.
+    /// The request whose response the client is waiting for.
     waits_for: Option<RequestId>,
-    /// The number of its planned steps. Only the last one is valid.
+    /// The number of steps scheduled so far. Only the latest one is executed, so scheduling a step cancels the previous one.
     plans: u32,
-    /// The time of its last answer.
+    /// The time at which the client got its last response.
     idle_us: u64,
 }
 
@@ -72,18 +70,18 @@ struct Open {
     operation: OperationId,
 }
 
-/// The number of a request.
+/// Identifies a client request within a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct RequestId(pub(super) u64);
 
-/// A planned step of a client.
+/// A scheduled step of a client: it either sends its next request, or times out.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Step {
     pub(super) client: usize,
     plan: u32,
 }
 
-/// A request to send.
+/// A request that a client has begun, and that the world must deliver to machine `host`.
 #[derive(Debug)]
 pub(super) struct Sent {
     pub(super) request: RequestId,
@@ -115,12 +113,12 @@ impl Workload {
         }
     }
 
-    /// Returns the history of all clients in the first cluster.
+    /// Returns the history of all clients up to the operator's first procedure.
     pub(super) fn history(&self) -> &History {
         self.checked.as_ref().unwrap_or(&self.history)
     }
 
-    /// Plans the next step of a client, which replaces the planned one.
+    /// Draws the time of a client's next step, which replaces the step that was scheduled before.
     pub(super) fn plan(&mut self, client: usize, now_us: u64) -> (u64, Step) {
         let pause_us = if now_us < self.burst_until_us { BUSY_PAUSE_US } else { IDLE_PAUSE_US };
         let at_us = now_us + self.prng.below(pause_us);
@@ -137,8 +135,7 @@ impl Workload {
         idle.into_iter().map(|client| self.plan(client, now_us)).collect()
     }
 
-    /// Executes a planned step of a client: it sends a request to one of `hosts` members, or gives
-    /// up waiting. Returns the next step and its time, and the request.
+    /// Executes a scheduled step of a client: it times out if it is waiting, and otherwise sends a request to one of `hosts` machines. Returns the time of its next step, that step, and the request if there is one. Returns `None` if the step was replaced.
     pub(super) fn act(
         &mut self,
         step: Step,
@@ -149,28 +146,31 @@ impl Workload {
         if self.clients.get(client)?.plans != step.plan {
             return None;
         }
+
         if let Some(request) = self.clients[client].waits_for.take() {
             self.give_up(request, now_us);
             let (at_us, step) = self.plan(client, now_us);
             return Some((at_us, step, None));
         }
+
         if self.history.operations.len() >= self.allowed(now_us) {
             let at_us = now_us + self.prng.below(IDLE_PAUSE_US);
             return Some((at_us, self.step(client), None));
         }
+
         let call = self.pick();
         let any = self.prng.below(hosts as u64) as usize;
         let is_focused = self.prng.below(2) == 0;
         let host = self.focus.filter(|_| is_focused).unwrap_or(any);
+
         let sent = self.send(client, call, host, now_us);
         let (at_us, step) = self.plan_timeout(client, now_us);
         Some((at_us, step, Some(sent)))
     }
 
-    /// Has another idle client send a write to the same member at once, if there is one. Most such writes are of the
-    /// same kind as `first`. Returns that client's next step and its time, and the request.
+    /// Lets another idle client send a request to the same member as `first`, at the same time. Most such requests are writes of the same kind. Returns the time of that client's next step, the step and the request, or `None` if no client is idle or no request is left.
     pub(super) fn write_beside(&mut self, first: &Sent, now_us: u64) -> Option<(u64, Step, Sent)> {
-        // A client must call later than it was answered.
+        // A client's next call must begin strictly after its last response, or the two would overlap in the history.
         let is_idle = |client: &Client| client.waits_for.is_none() && client.idle_us < now_us;
         let client = self.clients.iter().position(is_idle)?;
         if self.history.operations.len() >= self.max_requests {
@@ -188,7 +188,7 @@ impl Workload {
         Some((at_us, step, sent))
     }
 
-    /// Sends a given request of an idle client.
+    /// Begins `call` for an idle client, and records its invocation in the history.
     pub(super) fn send(&mut self, client: usize, call: Call, host: usize, now_us: u64) -> Sent {
         let request = self.request();
         let operation = self.history.begin(self.clients[client].name, call, now_us);
@@ -198,7 +198,7 @@ impl Workload {
         Sent { request, call, value_bytes, host }
     }
 
-    /// Records the answer to a request, unless its client has given up. Returns the client.
+    /// Records the response to a request in the history, and returns its client. Returns `None` if no client waits for it, for example after a timeout.
     pub(super) fn answered(
         &mut self,
         request: RequestId,
@@ -216,7 +216,7 @@ impl Workload {
         Some(client)
     }
 
-    /// Returns the answer to an operation, if its outcome is known.
+    /// Returns the response to an operation, if its outcome is known.
     pub(super) fn answer_of(&self, operation: OperationId) -> Option<&Return> {
         self.history.operations[operation.0].answer().map(|(_, answer)| answer)
     }
@@ -226,7 +226,7 @@ impl Workload {
         self.open.get(&request).map(|open| open.operation)
     }
 
-    /// Gives up all open requests, and stops all clients.
+    /// Stops all clients, and records their open requests with an unknown outcome.
     pub(super) fn stop(&mut self, now_us: u64) {
         self.max_requests = 0;
         for client in 0..self.clients.len() {
@@ -237,7 +237,7 @@ impl Workload {
         }
     }
 
-    /// Lets the first `clients` send requests again, in a new history.
+    /// Lets the first `clients` clients send requests again, and records these in a new history.
     pub(super) fn resume(&mut self, clients: usize, now_us: u64) {
         self.stop(now_us);
         self.checked.get_or_insert(std::mem::replace(&mut self.history, History::new()));
@@ -247,31 +247,31 @@ impl Workload {
         self.max_requests = RESUMED_REQUESTS;
     }
 
-    /// Adds a client, which sends only the requests that it is given.
+    /// Adds a client that takes no random steps. It sends only the requests that are passed to [`send`](Workload::send).
     pub(super) fn add_client(&mut self) -> usize {
         self.clients.push(Client { name: self.names, waits_for: None, plans: 0, idle_us: 0 });
         self.names += 1;
         self.clients.len() - 1
     }
 
-    /// Returns whether a client still waits for the answer to an operation.
+    /// Returns whether a client still waits for the response to an operation.
     pub(super) fn is_open(&self, operation: OperationId) -> bool {
         self.open.values().any(|open| open.operation == operation)
     }
 
-    /// Sets the most bytes of a value.
+    /// Sets the largest size of a value.
     #[cfg(test)]
     pub(super) fn set_value_bytes(&mut self, value_bytes: usize) {
         self.value_bytes = value_bytes;
     }
 
-    /// Returns the number of a new request.
+    /// Returns an unused request id.
     pub(super) fn request(&mut self) -> RequestId {
         self.next_request += 1;
         RequestId(self.next_request)
     }
 
-    /// Returns a new value.
+    /// Returns a value that has not been written before.
     pub(super) fn value(&mut self) -> Value {
         self.next_value += 1;
         Value(self.next_value)
@@ -289,7 +289,7 @@ impl Workload {
         Step { client, plan: self.clients[client].plans }
     }
 
-    /// Plans the step in which a client gives up its request.
+    /// Draws the timeout of a client's open request, as its next step.
     fn plan_timeout(&mut self, client: usize, now_us: u64) -> (u64, Step) {
         let (least, most) = PATIENCE_US;
         (now_us + least + self.prng.below(most - least), self.step(client))
@@ -313,7 +313,7 @@ impl Workload {
     }
 
     fn call_of(&mut self, kind: Request) -> Call {
-        // More than half of all requests are for the first key.
+        // More than half of all requests use the first key, so that they conflict often.
         let key = self.prng.below(2) * self.prng.below(u64::from(self.keys));
         let key = Key(key as u16);
         match kind {

@@ -1,17 +1,16 @@
-//! A whole cluster in one thread: machines, network, clients and time.
+//! The simulated world: the machines of a whole cluster, the network, the clients and the time, all in one thread.
 //!
 //! ```text
 //!                 +------------------- queue: events in the order of time ------------------+
 //!                 v                                                                         |
 //!   clients ──> hosts ──> actions ──> links, network ──> deliveries ────────────────────────+
 //!                 ^                                                                         |
-//!   operator ─────+── kills, partitions, wipes, restarts ───────────────────────────────────+
+//!   nemesis ──────+── kills, partitions, wipes, restarts ───────────────────────────────────+
 //! ```
 //!
-//! Time passes only between events, and all random choices derive from the plan's seed, so a seed
-//! determines a run. The [`Watch`] checks each turn of a process.
+//! Time passes only between events, and all random choices derive from the plan's seed, so a seed determines a run. The invariant checker ([`Watch`]) observes each event-loop iteration of each process.
 //!
-//! The work of a turn takes time. Its actions take effect afterwards, and inputs and timers wait.
+//! The work of an iteration takes simulated time. Its actions take effect only afterwards, and new inputs and timers wait until then.
 
 mod clients;
 mod copies;
@@ -54,37 +53,36 @@ use mokv::prng::Prng;
 use mokv::raft::RoleName;
 use mokv::types::{NodeId, StateRequest};
 
-/// The interval at which a hung disk is checked, in µs.
+/// The interval at which an operation on a hung disk checks whether the disk has resumed, in µs.
 const HUNG_LOOK_US: u64 = 20_000;
-/// The longest delay before a process handles its inputs together, in µs.
+/// The longest delay between an input and the event-loop iteration that handles it, in µs. Inputs that arrive meanwhile are handled together.
 const TURN_US: u64 = 100;
-/// The most time for a unit of work in the liveness phase, in µs. At lower speeds, a turn within its
-/// budgets may outlast an election timeout, and no cluster could keep a leader.
+/// The most simulated time for one unit of work in the liveness phase, in µs. On slower processors, even an iteration that keeps its work budgets may outlast an election timeout, and no cluster could keep a leader.
 const CALM_WORK_US: u64 = 64;
 
-/// The time at which a run begins, in µs.
+/// The simulated time at which a run begins, in µs.
 const BEGIN_US: u64 = 1_000_000;
 
-/// A planned event.
+/// A scheduled event of the simulation. `host` is the id of a machine, and `life` identifies one process on it, so that events for a process that has ended are dropped.
 #[derive(Debug)]
 enum Event {
-    /// A process handles its inputs.
+    /// A process runs one iteration of its event loop.
     Turn { host: usize, life: u32 },
-    /// A process has done the work of a turn.
+    /// The simulated work of an iteration is over, so its actions take effect.
     Worked { host: usize, life: u32, actions: Vec<Action> },
-    /// A process handles its timers.
+    /// The next deadline of a process is due.
     Timer { host: usize, life: u32 },
-    /// An input arrives, at the process with this number, or at any if `life` is `None`.
+    /// An input arrives at the process `life`, or at whichever process runs on the machine if `life` is `None`.
     Arrive { host: usize, life: Option<u32>, input: Input },
     /// A process tries to establish a link.
     Dial { host: usize, life: u32, peer: NodeId },
-    /// The hello of a link reaches its peer.
+    /// The handshake message of a link reaches its peer.
     Hello { host: usize, peer: NodeId },
     /// A process notices that a link is broken.
     LinkEnds { host: usize, life: u32, peer: NodeId, dial: u32 },
     /// A process is started.
     Start { host: usize },
-    /// A process that asks other servers continues its start.
+    /// A process that is waiting for other servers continues its start-up.
     Advance { host: usize, life: u32 },
     /// The grace period of a stopping process ends.
     GraceEnds { host: usize, life: u32 },
@@ -92,15 +90,15 @@ enum Event {
     Client(workload::Step),
     /// A step of a session is due.
     Session(usize),
-    /// A reply reaches a client outside of the history.
+    /// A message or the end of a call reaches a client whose calls are not in the linearizability history.
     Reply { request: RequestId, reply: Reply },
-    /// The member of another cluster sends messages.
+    /// The simulated member of another cluster sends its gossip.
     Stranger,
-    /// The tool that manages the members looks at them.
+    /// The simulated tool that manages the members lists them, and may request a change.
     Tool,
-    /// The operator looks for servers that the leader does not expect.
+    /// The operator adds the servers that the leader rejects because they were not announced with `member add`.
     Admit,
-    /// An answer reaches its client.
+    /// The result of a call reaches its client.
     Answer { request: RequestId, answer: Return },
 }
 
@@ -115,13 +113,13 @@ pub struct Tally {
     pub deaths: u64,
     /// Disks that were lost or replaced.
     pub wipes: u64,
-    /// Recoveries that reported damage.
+    /// Recoveries that reported corruption.
     pub damage_found: u64,
-    /// Stores that differed from a majority.
+    /// Servers that restarted because their store differed from that of a majority.
     pub differed: u64,
-    /// Servers that copied the data from the others after either.
+    /// Servers that copied the data from their cluster after corruption or a differing store.
     pub healed: u64,
-    /// Disks whose damage was gone without a restart.
+    /// Corrupted disks that were repaired without a restart.
     pub repaired: u64,
     /// Injected faults, in the order of [`Fault::ALL`].
     pub faults: [u64; Fault::ALL.len()],
@@ -139,7 +137,7 @@ pub struct Tally {
     pub locks: u64,
     /// The time that processes spent on work, in µs.
     pub work_us: u64,
-    /// The situations that the checks have met.
+    /// How often the run has reached each of the rare situations that the checks look for.
     pub seen: Counts,
 }
 
@@ -193,31 +191,32 @@ pub(super) struct World {
     pub(super) network: Network,
     pub(super) workload: Workload,
     pub(super) sessions: Sessions,
+    /// The invariant checker.
     pub(super) watch: Watch,
-    /// The watch of the machines that run copies of directories.
+    /// A second invariant checker for the machines that run copies of data directories, which have the same node ids as their originals.
     watch_of_copies: Option<Box<Watch>>,
     pub(super) trace: Trace,
     pub(super) tally: Tally,
     pub(super) atlas: Atlas,
-    /// Random choices that belong to no machine, network or client.
+    /// The source of the random choices that belong to no machine, network or client.
     pub(super) prng: Prng,
     stranger: Stranger,
     queue: Queue<Event>,
-    /// By the host that dials and the peer that it dials.
+    /// The peer links, by the machine that dials and the node id that it dials.
     links: BTreeMap<(usize, NodeId), Link>,
     /// Machines whose processes must not be started.
     pub(super) kept_down: BTreeSet<usize>,
     pub(super) rollout: Rollout,
-    /// True while the operator replaces the cluster. The nemesis then destroys no data, and adds no server.
+    /// True while the operator replaces the cluster. The nemesis then destroys no data and adds no server, because the new cluster may have only one copy of the data.
     pub(super) is_fragile: bool,
-    /// True during an unattended outage: a server that exits after its removal stays down.
+    /// True during an outage without an operator: a server that exits after its removal is not started again.
     pub(super) lacks_operator: bool,
-    /// The second connection of a busy link never comes up, so no message overtakes another.
+    /// True if a busy link never gets its second connection for urgent messages, so that no message overtakes another.
     pub(super) lacks_second_links: bool,
 }
 
 impl World {
-    /// Creates the machines, which are still down, and the clients.
+    /// Creates the world of a run, and schedules the first starts of the machines and the first steps of the clients.
     pub(super) fn new(sessions: Vec<Box<dyn Session>>, plan: Plan, trace: Trace) -> World {
         let mut world = World {
             now_us: BEGIN_US,
@@ -241,6 +240,7 @@ impl World {
             rollout: plan.finish_after_ms.map_or(Rollout::Open, |_| Rollout::MayFinish),
             plan,
         };
+
         for _ in 0..world.plan.non_voter_hosts().end {
             world.add_host();
         }
@@ -248,6 +248,7 @@ impl World {
             let (at_us, step) = world.workload.plan(client, world.now_us);
             world.queue.push(at_us, Event::Client(step));
         }
+
         for number in 0..world.sessions.all.len() {
             world.queue.push(BEGIN_US, Event::Session(number));
         }
@@ -258,6 +259,7 @@ impl World {
         if world.plan.users > 0 {
             world.queue.push(BEGIN_US, Event::Admit);
         }
+
         world
     }
 
@@ -268,11 +270,13 @@ impl World {
             self.now_us = at_us;
             self.tally.events += 1;
             self.trace.note(at_us);
+
             if self.is_of_copy(&event) {
                 self.happen_to_copy(event)
             } else {
                 self.happen(event)
             }
+
             if let Some(violation) = self.watch.violation() {
                 return Err(violation.clone());
             }
@@ -286,7 +290,7 @@ impl World {
         self.run_until(self.now_us + duration_us)
     }
 
-    /// Returns the time at which a limit of the liveness phase ends. Slow machines have longer.
+    /// Returns the deadline of a liveness check that allows `limit_us` from now. The limit is scaled up in runs with slow machines.
     pub(super) fn deadline_us(&self, limit_us: u64) -> u64 {
         self.now_us + limit_us * self.plan.speeds.patience()
     }
@@ -328,11 +332,13 @@ impl World {
         }
     }
 
-    /// Delivers an input to a host.
+    /// Delivers an input to the process of a machine. With `life`, the input is dropped if that process has ended.
     fn arrive(&mut self, host: usize, life: Option<u32>, input: Input) {
         if life.is_some_and(|life| life != self.hosts[host].life) {
             return;
         }
+
+        // A hung disk completes nothing, so the completion is postponed.
         if let Input::Written(queue, _) = input
             && self.hosts[host].resumes_at_us(queue) > self.now_us
         {
@@ -340,6 +346,7 @@ impl World {
             self.queue.push(at_us, Event::Arrive { host, life, input });
             return;
         }
+
         match &mut self.hosts[host].process {
             Process::Down => self.refuse(host, input),
             Process::Asking(_) => self.tell_asking(host, input),
@@ -362,11 +369,12 @@ impl World {
         }
     }
 
-    /// Plans the next turn of a process, in which it handles its inputs.
+    /// Schedules an event-loop iteration of a machine's process, unless one is already scheduled.
     pub(super) fn plan_turn(&mut self, host: usize) {
         let turn_us = self.prng.below(TURN_US);
         let Host { life, is_turn_planned, stalled_until_us, .. } = &mut self.hosts[host];
-        if !std::mem::replace(is_turn_planned, true) {
+        if !*is_turn_planned {
+            *is_turn_planned = true;
             let at_us = (self.now_us + turn_us).max(*stalled_until_us);
             self.queue.push(at_us, Event::Turn { host, life: *life });
         }
@@ -379,11 +387,14 @@ impl World {
         }
     }
 
+    /// Runs one event-loop iteration of a process, and schedules its actions for the time at which its simulated work ends.
     fn turn(&mut self, at: usize, life: u32) {
         let host = &mut self.hosts[at];
         if host.life != life {
             return;
         }
+
+        // A process that is paused, still busy or throttled runs later.
         let speeds = self.plan.speeds.of(at);
         let free_us = host.stalled_until_us.max(host.busy_until_us);
         let free_us = speeds.runs_at_us(at, free_us.max(self.now_us));
@@ -391,6 +402,7 @@ impl World {
             self.queue.push(free_us, Event::Turn { host: at, life });
             return;
         }
+
         host.is_turn_planned = false;
         let Process::Running(server) = &mut host.process else { return };
         let mut turn = Turn {
@@ -407,17 +419,20 @@ impl World {
             work: 0,
         };
         server.run(&mut turn);
+
         let unit_us = self.plan.work_us.min(if turn.is_calm { CALM_WORK_US } else { u64::MAX });
         let actions = turn.actions;
         let work_us = turn.work * unit_us * speeds.core_parts.max(1);
         host.busy_until_us = self.now_us + work_us;
         self.tally.work_us += work_us;
+
         let deadline_us = host.clock.true_us(server.service.next_deadline_ms());
         let deadline_us = deadline_us.max(self.now_us + 1);
         if deadline_us < host.timer_at_us {
             host.timer_at_us = deadline_us;
             self.queue.push(deadline_us, Event::Timer { host: at, life });
         }
+
         let worked = Event::Worked { host: at, life, actions };
         if work_us == 0 { self.happen(worked) } else { self.plan_event(work_us, worked) }
     }
@@ -468,7 +483,9 @@ impl World {
             Exit::Drained => self.drained(host),
             Exit::Ended { ending, is_wanted } => self.ends(host, &ending, is_wanted),
             Exit::Damaged { is_on_disk } => {
-                self.tally.differed += u64::from(!is_on_disk);
+                if !is_on_disk {
+                    self.tally.differed += 1;
+                }
                 self.restart(host, Some("the data is damaged".to_owned()));
             }
             Exit::Fenced(_) => {
@@ -479,7 +496,7 @@ impl World {
         }
     }
 
-    /// Removes lost servers from the atlas that no possible configuration contains any more.
+    /// Stops counting a server as faulty in the fault atlas if it has repaired its files, or if no configuration that may be in force contains it any more.
     pub(super) fn note_replaced(&mut self) {
         self.note_repaired();
         let in_play = self.watch.configurations_in_play();
@@ -488,7 +505,7 @@ impl World {
         gone.into_iter().for_each(|id| self.atlas.replaced(id));
     }
 
-    /// Returns the leader; if several servers claim to lead, the one of the latest term.
+    /// Returns the machine of the leader. If several servers claim to lead, returns the one with the highest term.
     pub(super) fn leader(&self) -> Option<usize> {
         let outline =
             |host: &Host| host.server().map(|server| server.service.replica().raft().outline());

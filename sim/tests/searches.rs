@@ -1,4 +1,4 @@
-//! Runs the searches of Raft and membership. They need the library's private state, and its optimised build.
+//! Runs the exhaustive and random state searches of Raft and of cluster bootstrap. They are defined in the `mokv` library, because they need its private state. They run from here to get its optimized build.
 
 macro_rules! searches {
     ($module:ident = $path:path: $($(#[$attribute:meta])* $name:ident,)*) => {

@@ -1,55 +1,41 @@
-//! Decides which machines may lose data, so that a good copy of all acknowledged data remains.
+//! The fault atlas decides which servers may lose data, so that an intact copy of all acknowledged data remains. A server is *faulty* if its data is corrupt or lost, and *intact* otherwise.
 //!
 //! # The rule
-//! In every configuration that some server may still act under, the undamaged voters are a majority
-//! of `voters`, and of `outgoing` if it is not empty.
+//! In every configuration that some server may still act under, the intact voters are a majority of `voters`, and of `outgoing` if it is not empty.
 //!
 //! # Why it is sufficient
-//! Acknowledged data was durable on a majority of the voters in force (of both halves of a joint
-//! configuration), and any two majorities of one set share a server. So every majority of undamaged
-//! voters includes a server that holds the entry. The undamaged voters can elect a leader on their
-//! own, and by the election restriction (Raft §5.4.1) that leader holds every committed entry. The
-//! next configuration takes effect only through a later entry of the same log (Raft §6), so the
-//! earlier entries are committed on its majorities too.
+//! Acknowledged data was durable on a majority of the voters in force (of both halves of a joint configuration), and any two majorities of one set share a server. So every majority of intact voters includes a server that holds the entry. The intact voters can elect a leader on their own, and by the election restriction (Raft §5.4.1) that leader holds every committed entry. The next configuration takes effect only through a later entry of the same log (Raft §6), so the earlier entries are committed on its majorities too.
 //!
 //! # Why it is necessary
-//! A damaged server detects its damage at recovery. It quarantines its data and returns under
-//! another id as a learner. The old id never votes again. More damage would thus not reveal a wrong value.
-//! It would leave a cluster that can never elect a leader, and such a run proves nothing. A wipe
-//! counts as damage for the same reason, whatever the disk held.
+//! A server detects corruption during recovery. It quarantines its data and returns under another id as a learner, so the old id never votes again. More corruption than the rule allows would therefore not expose a wrong value. It would only leave a cluster that can never elect a leader, and such a run proves nothing. For the same reason, a wiped server counts as faulty, whatever its disk held.
 //!
-//! A leader may still promote a damaged learner that had just caught up. So the rule counts damaged
-//! learners as voters. A voter whose id is on no disk counts as damaged too (`World::may_damage`).
+//! A leader may still promote a faulty learner that had just caught up, so the rule counts faulty learners as voters. A voter whose id is on no disk counts as faulty too (`World::may_damage`).
 //!
-//! A machine that is only down counts as undamaged: it returns with all acknowledged data. If the
-//! policy removes dead voters, it may return too late. Then the damaged voters must be a minority
-//! even of the smallest set of voters that the policy may leave.
+//! A server that is only down counts as intact, because it returns with all acknowledged data. If the cluster removes dead voters automatically, it may return too late. The faulty voters must then be a minority even of the smallest set of voters that those removals may leave.
 //!
 //! # Which configurations
-//! The newest committed one, and every later one in any log. An uncommitted configuration may be
-//! rolled back with its entry, and then the previous one is in force again.
+//! The rule applies to the newest committed configuration, and to every later one in any log. An uncommitted configuration may be rolled back with its entry, and then the previous one is in force again.
 
 use std::collections::BTreeSet;
 
 use mokv::types::{Configuration, NodeId};
 
-/// The machines whose data is damaged or lost.
+/// Tracks the servers whose data is corrupt or lost, and decides whether one more server may lose its data.
 #[derive(Clone, Debug, Default)]
 pub struct Atlas {
     damaged: BTreeSet<NodeId>,
-    /// The policy may remove dead voters until this many are left; `None`: never.
+    /// The number of voters that the automatic removal of dead voters must leave. `None` if that removal is disabled.
     spares: Option<usize>,
 }
 
 impl Atlas {
-    /// Creates an atlas without damage. Dead voters may be removed from among more than `spares`.
+    /// Creates an atlas without faulty servers. `spares` is the number of voters that the automatic removal of dead voters must leave, or `None` if that removal is disabled.
     #[must_use]
     pub fn new(spares: Option<usize>) -> Atlas {
         Atlas { damaged: BTreeSet::new(), spares }
     }
 
-    /// Returns whether the data of `machine` may be damaged as well, while the cluster may act
-    /// under any of these configurations.
+    /// Returns whether `machine` may lose its data too, so that each of `configurations` still has a majority of intact voters.
     pub fn permits<'a>(
         &self,
         configurations: impl IntoIterator<Item = &'a Configuration>,
@@ -63,8 +49,7 @@ impl Atlas {
         })
     }
 
-    /// Returns whether the damaged servers are a minority of `voters` and of the learners that may
-    /// join them, and also of the fewest voters that may remain. An empty set needs no majority.
+    /// Returns whether the faulty servers are a minority of `voters`, counting the faulty learners as voters. They must also be a minority of the fewest voters that the removal of dead voters may leave. An empty set needs no majority.
     fn majority_remains(
         &self,
         voters: &BTreeSet<NodeId>,
@@ -77,17 +62,17 @@ impl Atlas {
         voters.is_empty() || 2 * bad < fewest
     }
 
-    /// Returns the machines whose data is damaged or lost.
+    /// Returns the servers whose data is corrupt or lost.
     pub fn machines(&self) -> impl Iterator<Item = NodeId> {
         self.damaged.iter().copied()
     }
 
-    /// Notes that the data of this machine is damaged or lost.
+    /// Records that the data of this server is corrupt or lost.
     pub fn damaged(&mut self, machine: NodeId) {
         self.damaged.insert(machine);
     }
 
-    /// Removes a machine that no configuration contains any more, or whose recovery succeeded.
+    /// Stops counting a server as faulty, because no configuration contains it any more or its recovery succeeded.
     pub fn replaced(&mut self, machine: NodeId) {
         self.damaged.remove(&machine);
     }

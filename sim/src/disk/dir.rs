@@ -1,9 +1,8 @@
-//! The disk as start-up sees it: a directory with folders, in which a crash may follow any op.
+//! Presents a simulated disk to the start-up code as a data directory with folders. The process may crash after any file operation.
 //!
-//! Ops take no time here. After a crash all further ops fail, and the caller kills the process.
+//! Operations take no simulated time here. After a crash all further operations fail, and the caller kills the process.
 //!
-//! The database of etcd holds only the number of a backup, and its log only that `etcdutl` wrote it. Once
-//! etcd has run, each ends with the number of its last entry (`world/etcd.rs`).
+//! The files of etcd are stubs. The database and the log each hold only the id of a backup (its `origin`), as if `etcdutl` had restored that backup. Once etcd has run, each file also ends with one byte, the number of its last entry (`world/etcd.rs`).
 
 use std::cell::Cell;
 use std::io::{self, ErrorKind};
@@ -20,34 +19,34 @@ use mokv::types::{ClusterId, Index, Seat, Term};
 
 pub(super) const ETCD_DATABASE: &str = "member/snap/db";
 pub(super) const ETCD_LOG: &str = "member/wal/0000000000000000-0000000000000000.wal";
-/// A drawn crash comes within 2 to the power of this many ops. The longest start has about that many.
+/// A random crash happens within 2^8 file operations, which is about the length of the longest start-up.
 const CRASH_BITS: u64 = 8;
 
-/// The directory during one call of start-up.
+/// The data directory of a simulated disk, borrowed for one call into the start-up code.
 #[derive(Debug)]
 pub(crate) struct Dir<'a> {
     disk: &'a mut SimDisk,
-    /// The number of reads that succeed before one fails; `None` if none will.
+    /// The number of reads that succeed before an injected read error; `None` if no read fails.
     fails_in: Cell<Option<u64>>,
-    /// The crash that the plan has drawn. It waits for the first change.
+    /// The random crash for this call, if one was drawn. Its countdown begins with the first operation that changes the directory.
     drawn: Option<Crash>,
     has_changed: bool,
-    /// The crash that has happened.
+    /// The crash that ended this call, if any. The caller must then kill the process.
     pub(crate) crash: Option<Crash>,
     pub(crate) deletions: Vec<Deletion>,
 }
 
-/// The end of a process that changes its directory.
+/// A crash of a process while it changes its data directory.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Crash {
-    /// The number of ops before the last one.
+    /// The number of operations that complete before the operation that crashes.
     pub(crate) ops: u64,
-    /// Any part of the last one is done, instead of all.
+    /// True if only a random part of the crashing operation takes effect, instead of all of it.
     pub(crate) is_torn: bool,
     pub(crate) loses_power: bool,
 }
 
-/// The log in one folder, by its last entry.
+/// The cluster and the last entry of the Raft log in one folder.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Holding {
     pub(crate) cluster: ClusterId,
@@ -55,7 +54,7 @@ pub(crate) struct Holding {
     pub(crate) term: Term,
 }
 
-/// An op that has deleted a file of a log or a snapshot.
+/// A record that an operation deleted a log segment or a snapshot. The invariant checker uses it to detect the deletion of the last copy of acknowledged data.
 #[derive(Debug)]
 pub(crate) struct Deletion {
     pub(crate) path: String,
@@ -64,17 +63,17 @@ pub(crate) struct Deletion {
     pub(crate) kept: Vec<Holding>,
 }
 
-/// A backup that can be restored many times.
+/// The restored contents of a backup, kept in memory so that they can be opened many times.
 #[derive(Clone, Debug)]
 pub(crate) struct Saved {
     pub(crate) parts: Vec<SnapshotPart>,
     pub(crate) origin: u64,
-    /// The number of members that `etcdutl` lists, and the others of these.
+    /// The number of members that `etcdutl` wrote into the database. `others` has all of them except this machine.
     pub(crate) listed: usize,
     pub(crate) others: Vec<Seat>,
-    /// The id of the member of etcd that has run with this data, or 0.
+    /// The member id of the etcd that has run with this data, or 0 if none has.
     pub(crate) etcd_id: u64,
-    /// The peer URLs of that member.
+    /// The peer URLs of the etcd member that has run with this data.
     pub(crate) urls: Vec<String>,
 }
 
@@ -88,20 +87,22 @@ impl Saved {
 }
 
 impl SimDisk {
-    /// Returns the directory. By plan, one of its reads may fail, and its process may crash.
+    /// Borrows the disk as a data directory. Depending on the disk's plan, one read may fail, and the process may crash during a file operation.
     pub(crate) fn dir(&mut self) -> Dir<'_> {
         let prng = &mut self.prng;
         let fails_in = self.plan.read_error_one_in.filter(|_| prng.below(2) == 0);
         let fails_in = Cell::new(fails_in.map(|odds| prng.below(odds)));
+
         let drawn = one_in(self.plan.crash_one_in, prng).then(|| {
             let most = 1 << (1 + prng.below(CRASH_BITS));
             let loses_power = self.plan.loses_power && prng.below(2) == 0;
             Crash { ops: prng.below(most), is_torn: prng.below(2) == 0, loses_power }
         });
+
         Dir { disk: self, fails_in, drawn, has_changed: false, crash: None, deletions: Vec::new() }
     }
 
-    /// Returns the member of etcd that has run on this disk, while its files exist.
+    /// Returns the etcd member that has run on this disk, or `None` if none has run or its files are gone.
     pub(crate) fn used_etcd(&self) -> Option<EtcdMember> {
         let [current, outdated, log] =
             [ETCD_DATABASE, OUTDATED_DATABASE, ETCD_LOG].map(|it| self.bytes.bytes_of(it).ok());
@@ -112,6 +113,7 @@ impl SimDisk {
             id: saved.etcd_id,
             urls: saved.urls.clone(),
             others: saved.others.iter().filter_map(Seat::moved_to).collect(),
+            // Odd entries freeze etcd. The database has the freeze only if it is as new as the log.
             is_frozen: current.is_some() && database.last() == Some(logged) && logged % 2 == 1,
         })
     }
@@ -122,22 +124,23 @@ impl SimDisk {
         self.imports.values_mut().for_each(|it| (it.parts, it.others) = Default::default());
     }
 
-    /// Returns one folder, whose reads never fail.
+    /// Returns a reader for one folder. No read errors are injected into it.
     pub(crate) fn folder<'a>(&'a self, dir: &'a str) -> impl Disk + 'a {
         Within(&self.bytes, dir)
     }
 
-    /// Returns the log in a folder, with all that a salvage finds of it.
+    /// Returns the cluster and the last entry of the log in a folder, counting every entry that a salvage can read.
     pub(crate) fn holding(&self, dir: &str) -> Option<Holding> {
         holding(&self.bytes, dir)
     }
 }
 
 impl Dir<'_> {
-    /// Counts an op, and returns the crash if that is due.
+    /// Counts `op` towards the planned or drawn crash. Returns the crash if it happens during `op`.
     fn count(&mut self, op: &FileOp) -> Option<Crash> {
         self.has_changed |= !matches!(op, FileOp::SyncDir(_));
         self.disk.is_changing |= self.has_changed;
+
         let planned = &mut self.disk.planned_crash;
         let next = if planned.is_some() { planned } else { &mut self.drawn };
         let crash = next.as_mut().filter(|_| self.has_changed)?;
@@ -146,12 +149,13 @@ impl Dir<'_> {
         None
     }
 
-    /// Applies an op, or with `is_torn` any part of it.
+    /// Applies an operation. With `is_torn`, applies only a random part of it, or nothing.
     fn apply(&mut self, op: &FileOp, is_torn: bool) -> io::Result<()> {
         let is_full = self.disk.room_bytes() == 0;
         if is_torn && self.disk.prng.below(2) == 0 {
             return Ok(());
         }
+
         match op {
             FileOp::MakeDir(_) if is_full => Err(ErrorKind::StorageFull.into()),
             FileOp::MakeDir(path) => self.disk.bytes.make_dir(path),
@@ -175,7 +179,7 @@ impl Dir<'_> {
         }
     }
 
-    /// Removes the files of a folder one by one, in any order.
+    /// Removes a file, or a folder with all its files. With `is_torn`, each of them is removed with a chance of one half.
     fn remove(&mut self, path: &str, is_torn: bool) -> io::Result<()> {
         let mut doomed = paths(&self.disk.bytes, path);
         self.disk.forget_blocks(path);
@@ -189,6 +193,7 @@ impl Dir<'_> {
         let disk = &mut *self.disk;
         disk.bytes.names_in(dir)?;
         disk.bytes.enter(dir);
+
         let ledger = std::mem::take(&mut disk.ledger);
         let growth_bytes = disk.growth_bytes(op);
         let fits = growth_bytes <= disk.room_bytes();
@@ -198,11 +203,12 @@ impl Dir<'_> {
             disk.bytes.begin(op);
             disk.bytes.finish(op);
         }
+
         disk.ledger = ledger;
         if fits { Ok(()) } else { Err(ErrorKind::StorageFull.into()) }
     }
 
-    /// Notes the logs that lose a file with these paths, which are `path` and all below it.
+    /// Records a [`Deletion`] for each log that is about to lose a segment or its newest snapshot. `doomed` has `path` and all paths below it.
     fn note_deletion(&mut self, path: &str, doomed: &[String]) {
         let bytes = &self.disk.bytes;
         let mut dirs = Vec::from_iter(doomed.iter().filter_map(|path| {
@@ -214,8 +220,10 @@ impl Dir<'_> {
             (is_data && bytes.bytes_of(path).is_ok()).then_some(dir)
         }));
         dirs.dedup();
-        // The files of a frozen etcd have the data of its replaced copy.
+
+        // Deleting a `replaced-` folder loses nothing while the files of the frozen etcd still have the same data.
         dirs.retain(|dir| !dir.contains("replaced-") || self.disk.used_etcd().is_none());
+
         for lost in dirs.iter().filter_map(|dir| holding(bytes, dir)) {
             let mut durable = bytes.clone();
             durable.lose_names();
@@ -227,7 +235,7 @@ impl Dir<'_> {
 }
 
 impl SimDisk {
-    /// Forgets the positions of all blocks, if a file of storage moves or goes.
+    /// Clears the ledger of block positions if `path` is a storage file, because renaming or removing that file invalidates them.
     fn forget_blocks(&mut self, path: &str) {
         if path.rsplit('/').next().and_then(FileName::parse).is_some() {
             self.ledger = Ledger::default();
@@ -261,10 +269,12 @@ impl Files for Dir<'_> {
         if self.crash.is_some() {
             return Err(io::Error::other("the process has crashed"));
         }
+
         self.crash = self.count(op);
         let fails = one_in(self.disk.plan.error_one_in, &mut self.disk.prng);
         let result = self.apply(op, fails || self.crash.is_some_and(|crash| crash.is_torn));
         self.disk.bytes.enter(self.disk.home.dir());
+
         if fails || self.crash.is_some() {
             return Err(io::Error::other("the device or the process failed"));
         }
@@ -276,8 +286,10 @@ impl Files for Dir<'_> {
             let checksum = |bytes: &[u8]| (origin_in(bytes) ^ (bytes.len() as u64) << 8) as u32;
             self.disk.bytes.bytes_of(path).map_or(0, |bytes| checksum(bytes) | 1)
         });
+
         let has_keys = self.disk.imports.values().all(|it| !it.parts.is_empty());
         let fingerprint = u64::from(if has_keys { database } else { 0 }) << 32 | u64::from(log);
+
         let is_restored = database != 0 && self.disk.used_etcd().is_none();
         let may_be_ignored = self.disk.has_ignored_restore;
         let etcd = EtcdFiles {
@@ -300,7 +312,7 @@ impl Files for Dir<'_> {
     }
 }
 
-/// One folder of a disk.
+/// Reads the files of one folder of a disk.
 struct Within<'a>(&'a CrashDisk, &'a str);
 
 impl Disk for Within<'_> {
@@ -329,7 +341,7 @@ fn holding(disk: &CrashDisk, dir: &str) -> Option<Holding> {
     (found.last() > Index(0)).then_some(Holding { cluster, index: found.last(), term })
 }
 
-/// Returns whether a folder has a snapshot after `index`, also after a power loss. No recovery reads an earlier one.
+/// Returns whether a folder has a snapshot after `index` that would also survive a power loss. Recovery never reads an older snapshot, so deleting the one at `index` then loses nothing.
 fn has_later_snapshot(disk: &CrashDisk, dir: &str, index: Index) -> bool {
     let mut durable = disk.clone();
     durable.lose_names();
@@ -340,6 +352,7 @@ fn has_later_snapshot(disk: &CrashDisk, dir: &str, index: Index) -> bool {
         .all(|disk| disk.names_in(dir).is_ok_and(|names| names.iter().any(is_later)))
 }
 
+/// Returns the backup id in the first eight bytes of a stub file of etcd, or 0 if the file is shorter.
 fn origin_in(file: &[u8]) -> u64 {
     file.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes))
 }

@@ -1,4 +1,4 @@
-//! The disk as an operator changes it: with `rm -r`, `cp -r` and `etcdutl`. These never fail, and are durable.
+//! Changes a simulated disk as an operator does with `rm -r`, `cp -r` and `etcdutl`. These changes never fail, and are durable at once.
 
 use super::dir::{ETCD_DATABASE, ETCD_LOG};
 use super::ledger::Ledger;
@@ -18,7 +18,7 @@ impl SimDisk {
     /// Removes a file or a folder, if it exists. The directory itself stays.
     pub(crate) fn delete(&mut self, path: &str) {
         for path in paths(&self.bytes, path).iter().rev().filter(|path| !path.is_empty()) {
-            // The path may be missing.
+            // Ignores the error for a path that does not exist, as `rm -rf` does.
             let _ = self.bytes.remove(path);
         }
         self.settle();
@@ -38,7 +38,7 @@ impl SimDisk {
         for (path, bytes) in &image.0 {
             match bytes {
                 Some(bytes) => self.bytes.put(path, bytes).expect("its folder precedes a file"),
-                // The folder may exist.
+                // Ignores the error for a folder that already exists.
                 None => drop(self.bytes.make_dir(path)),
             }
         }
@@ -58,7 +58,7 @@ impl SimDisk {
         self.paste(&Image(folders.into_iter().chain(files).collect()));
     }
 
-    /// Writes the files of a member of etcd that has committed its database at this entry.
+    /// Writes the stub files of an etcd member whose database and log both end at `entry`.
     pub(crate) fn store_as_etcd(&mut self, entry: u8, data: Saved) {
         let bytes = [&data.origin.to_le_bytes()[..], &[entry]].concat();
         self.restore_as_etcdutl("member", data);
@@ -67,17 +67,18 @@ impl SimDisk {
         ));
     }
 
-    /// Appends an entry to the log of etcd, or the record of a start.
+    /// Appends `entry` to the stub log of etcd. `None` stands for the record that etcd writes at each start: it changes the file, but repeats the last entry.
     pub(crate) fn log_as_etcd(&mut self, entry: Option<u8>) {
         let mut log = self.bytes.bytes_of(ETCD_LOG).expect("etcd has run").to_vec();
         log.extend(entry.or(log.last().copied()));
         self.paste(&Image(vec![(ETCD_LOG.into(), Some(log))]));
     }
 
+    /// Makes all changes of names durable, and drops the block positions of deleted segments.
     fn settle(&mut self) {
         assert!(self.in_flight.is_empty(), "the operator stops a server first");
         for path in paths(&self.bytes, "") {
-            // Some are files.
+            // Ignores the error for paths that are files rather than folders.
             let _ = self.bytes.sync_dir(&path);
         }
         self.bytes.enter(self.home.dir());
@@ -86,7 +87,7 @@ impl SimDisk {
     }
 }
 
-/// Returns a path and all below it. A folder precedes its contents.
+/// Returns `path` and all paths below it. A folder precedes its contents.
 pub(super) fn paths(disk: &CrashDisk, path: &str) -> Vec<String> {
     let names = disk.names_in(path).unwrap_or_default();
     let below = names.iter().flat_map(|name| paths(disk, &join(path, name)));

@@ -1,17 +1,13 @@
-//! Tracks the position of log blocks on a disk. It uses the disk operations only, not the code in
-//! `storage` that reads them back. So the damage that recovery must detect is known independently.
+//! Tracks where the blocks of the write-ahead log are on a simulated disk. The ledger derives this from the disk operations alone, and not from the code in `storage` that reads them back. So the simulator has an independent answer to which corruption recovery must detect.
 //!
-//! A block is a durable write to a segment. If it was begun and not reported done, it may be whole
-//! or torn. If recovery finds it torn, the next block overwrites it, and the ledger drops it.
+//! A block is one durable write to a segment. A write that was begun and not reported done may be whole or torn. If recovery finds it torn, the next block overwrites it, and the ledger drops it.
 //!
 //! ```text
 //!  segment   | header | durable | durable | begun |   free
 //!                       covered   ^ covered only by a later durable block or a later segment
 //! ```
 //!
-//! A block is *covered* if later durable data proves that it existed: a later durable block of its
-//! segment, a later segment, whose header counts the blocks before it, or the mark. Only damage to a
-//! covered block can be distinguished from a torn write: see `storage/wal/replay.rs`.
+//! A block is *covered* if later durable data proves that it existed: a later durable block of its segment, a later segment, whose header counts the blocks before it, or the end mark (`storage/end_mark.rs`). Only corruption of a covered block can be distinguished from a torn write: see `storage/wal/replay.rs`.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +22,7 @@ pub(super) struct Ledger {
     segments: BTreeMap<SegmentId, Vec<Block>>,
 }
 
-/// A block of the log.
+/// The position of one block of the write-ahead log in its segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Block {
     pub(super) sequence: u64,
@@ -37,18 +33,20 @@ pub(crate) struct Block {
 }
 
 impl Ledger {
-    /// Notes the effect of an op that may have reached the disk.
+    /// Updates the block positions for an operation that has begun, and so may have reached the disk.
     pub(super) fn begun(&mut self, op: &DiskOp) {
         match op {
-            // A segment's header is no block.
+            // A write at offset 0 is the segment's header, which is not a block.
             DiskOp::WriteDurable(write) if write.offset == 0 => {}
             DiskOp::Write(write) | DiskOp::WriteDurable(write) => {
                 let FileName::Segment(segment) = write.file else { return };
                 let len_bytes: usize = write.parts.iter().map(bytes::Bytes::len).sum();
+
                 let mut bytes = write.parts.iter().flatten().skip(write.kept_bytes + SEQUENCE_AT);
                 let sequence = u64::from_le_bytes([(); 8].map(|()| *bytes.next().unwrap_or(&0)));
                 let start = write.start();
                 let end = write.offset + len_bytes as u64;
+
                 let blocks = self.segments.entry(segment).or_default();
                 blocks.retain(|block| block.end <= start);
                 blocks.push(Block { sequence, segment, start, end, durable: false });
@@ -70,14 +68,13 @@ impl Ledger {
         last.expect("a write was begun before it is done").durable = true;
     }
 
-    /// Drops all segments except `files`, after files were lost.
+    /// Drops the blocks of all segments that are not in `files`. Called after files were lost or deleted.
     pub(super) fn keep_only(&mut self, files: impl Iterator<Item = FileName>) {
         let kept = segments_of(files);
         self.segments.retain(|segment, _| kept.contains(segment));
     }
 
-    /// Returns the covered blocks of `living`, the segments of the log, oldest first. The mark names the
-    /// block with the number `marked`.
+    /// Returns the durable blocks of the segments `living` whose existence later data proves, oldest first. The last block of the log counts only if the end mark, which has the sequence number `marked`, reaches it.
     pub(super) fn covered(&self, living: &[SegmentId], marked: u64) -> Vec<Block> {
         let mut covered = Vec::new();
         for segment in living {
@@ -89,7 +86,7 @@ impl Ledger {
         covered
     }
 
-    /// Returns the last durable block of `living`.
+    /// Returns the last durable block in the segments `living`.
     pub(super) fn last_durable(&self, living: &[SegmentId]) -> Option<Block> {
         let blocks = living.iter().filter_map(|segment| self.segments.get(segment)).flatten();
         blocks.copied().rfind(|block| block.durable)
@@ -113,7 +110,7 @@ impl Ledger {
     }
 }
 
-/// Returns the segments of the log, oldest first. Segments before a gap were being removed.
+/// Returns the segments that form the log, oldest first. Segments before a gap in the numbering are left out, because their removal was already in progress.
 pub(super) fn living(files: impl Iterator<Item = FileName>) -> Vec<SegmentId> {
     let mut segments = segments_of(files);
     segments.sort_unstable();

@@ -1,4 +1,4 @@
-//! Silent corruption of durable bytes while a machine is down, and the required result of recovery.
+//! Injects silent corruption into the durable bytes of a simulated disk, and defines the result that recovery must then give.
 //! (Bairavasundaram et al., "An Analysis of Data Corruption in the Storage Stack", FAST 2008;
 //! Alagappan et al., "Protocol-Aware Recovery for Consensus-Based Storage", FAST 2018.)
 //!
@@ -14,23 +14,22 @@
 //!  lost file: identity, hard state,
 //!             the newest segment, once marked   detect
 //!             any other segment, any snapshot   either
-//!  bit rot in the mark, or its loss             repair
+//!  bit rot in the end mark, or its loss         repair
 //! ```
 //!
-//! A misdirected write may land on a segment's header; its own block is then lost as well. Recovery
-//! reads only the header of a snapshot. Damage to the rest is detected when the snapshot is loaded.
+//! A misdirected write may land on a segment's header; its own block is then lost as well. Recovery reads only the header of a snapshot. Corruption of the rest is detected when the snapshot is loaded.
 //!
 //! # Excluded corruption
-//! The simulator causes only damage that recovery can detect from the remaining bytes:
-//! - Until the mark names them, nothing proves that the last block of the log or its newest segment
-//!   existed (`storage/end_mark.rs`).
+//! The simulator injects only corruption that recovery can detect from the remaining bytes:
+//! - Until the end mark names them, nothing proves that the last block of the log or its newest
+//!   segment existed (`storage/end_mark.rs`).
 //! - A misdirected write never lands where data was written later: that would have replaced it.
-//! - A dual record is damaged only while both copies should agree. Otherwise an update is in
-//!   progress, and only one copy is valid.
-//! - The identity is lost only if other files prove that the server had data. Otherwise the
+//! - A dual record (a file with two copies of its contents) is corrupted only while both copies
+//!   should agree. Otherwise an update is in progress, and only one copy is valid.
+//! - The identity file is lost only if other files prove that the server had data. Otherwise the
 //!   directory looks like that of a server that never started.
-//! - Spares, temporary files, retired segments, the older snapshot, the free part of a segment and
-//!   the padding of blocks are unused: damage there changes nothing.
+//! - Spare segments, temporary files, retired segments, the older snapshot, the free part of a
+//!   segment and the padding of blocks are never read, so corruption there changes nothing.
 
 use super::SimDisk;
 use super::ledger::{Block, living};
@@ -39,9 +38,9 @@ use mokv::storage::{BLOCK_BYTES, Disk, FileName, Replaced, SegmentId, Storage, r
 
 /// The length of a segment's header: the bytes that its checksum covers, and the checksum.
 const SEGMENT_HEADER_BYTES: u64 = 48;
-/// The length of the mark of the log's end.
+/// The length of the end mark, the record that names the last durable block of the log.
 const MARK_BYTES: u64 = 52;
-/// The length of a dual record's header, whatever its contents.
+/// The length of the header of each copy in a dual record, such as the identity or the hard state.
 const TWIN_HEADER_BYTES: u64 = 20;
 /// The length of the header of a snapshot frame. Offset 16 holds the length of the payload.
 const FRAME_HEADER_BYTES: u64 = 24;
@@ -63,14 +62,14 @@ pub enum Lie {
 
 /// The required result of recovery after a corruption.
 ///
-/// After several corruptions, the greatest one applies.
+/// After several corruptions, the greatest variant in the order of declaration applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Answer {
-    /// Recovery returns all data from the other copy, and its repairs restore the damaged one.
+    /// Recovery returns all data from the intact copy, and its repairs rewrite the corrupt copy.
     Repair,
-    /// Recovery returns an error or all data, because another file may replace the lost one.
+    /// Recovery may return either an error or all data, because another file may have the contents of the lost file.
     Either,
-    /// Recovery, or loading the snapshot, returns an error. The server then asks to heal.
+    /// Recovery, or loading the snapshot, returns an error. The server then requests to heal, which copies the data from the other members.
     Detect,
 }
 
@@ -79,17 +78,17 @@ pub enum Answer {
 pub struct Corruption {
     /// The kind of corruption.
     pub lie: Lie,
-    /// The damaged file.
+    /// The corrupted file.
     pub file: FileName,
-    /// The offset of the damaged byte, or of the write that did not reach its position.
+    /// The offset of the corrupted byte, or the intended offset of the lost or misdirected write.
     pub offset: u64,
     /// The required result of recovery.
     pub answer: Answer,
-    /// True if the log alone does not show the damage.
+    /// True if the corruption looks like a torn write in the log alone, so that recovery needs the end mark to detect it.
     pub needs_mark: bool,
 }
 
-/// A range of bytes whose damage has a known result.
+/// A range of bytes that may be corrupted, with the result that recovery must then give.
 #[derive(Clone, Copy, Debug)]
 struct Target {
     file: FileName,
@@ -99,34 +98,33 @@ struct Target {
 }
 
 impl SimDisk {
-    /// Applies a corruption of this kind, if there is a place for it where the required result is
-    /// known. The machine must be down, and must recover before it loses power, because the data
-    /// that covers a block may not be durable yet.
+    /// Injects a corruption of this kind. Returns `None` if the disk has no position where the required result of recovery is known. The machine must be down. It must also recover before it loses power, because the later data that proves the existence of a corrupted block may not be durable yet.
     ///
-    /// Before the machine runs again, at most one corruption is applied that recovery may refuse.
-    /// Otherwise one could hide another.
+    /// Until the machine runs again, at most one corruption is injected that can make recovery fail. Otherwise one corruption could hide another.
     ///
     /// # Panics
     /// When ops are in flight.
-    pub fn lie(&mut self, lie: Lie) -> Option<Corruption> {
+    pub fn lie(&mut self, kind: Lie) -> Option<Corruption> {
         assert!(self.in_flight.is_empty(), "a running disk is never corrupted");
         let started = self.bytes.files().any(|file| file == FileName::Identity);
         if !started || self.is_changing {
             return None;
         }
-        let told = match lie {
+
+        let told = match kind {
             Lie::BitRot => self.rot(),
             Lie::LostWrite => self.lose_write(),
             Lie::MisdirectedWrite => self.misdirect(),
             Lie::LostEnd => self.lose_end(),
             Lie::LostFile => self.lose_file(),
         }?;
+
         self.lied |= told.answer != Answer::Repair;
         self.unsettled.insert(told.file);
         Some(told)
     }
 
-    /// Flips a bit while a process runs, unless ops are in flight.
+    /// Flips a random bit in the files of a running process. Returns `None` if operations are in flight, or if no file is suitable.
     pub fn rot_in_use(&mut self) -> Option<Corruption> {
         let told = self.in_flight.is_empty().then(|| self.lie(Lie::BitRot))??;
         self.has_rotted = true;
@@ -139,7 +137,7 @@ impl SimDisk {
         self.has_rotted
     }
 
-    /// Returns whether no op is in flight, and a restart would find no damage.
+    /// Returns whether no operation is in flight, and a restart would find no corruption.
     #[must_use]
     pub fn is_sound(&self, segment_bytes: u64) -> bool {
         let copy = |file, at| self.bytes.read_at(file, at, BLOCK_BYTES).ok();
@@ -192,13 +190,16 @@ impl SimDisk {
             kinds[1] = self.log_parts();
             kinds[2] = self.snapshot_frames();
         }
-        // Picks the kind of target first, because blocks far outnumber all other targets.
+
+        // Picks the kind of target first. A uniform choice would nearly always hit a log block, because blocks far outnumber all other targets.
         self.prng.shuffle(&mut kinds);
         let targets = kinds.iter().find(|targets| !targets.is_empty())?;
         let Target { file, start, end, answer } = *pick(targets, &mut self.prng)?;
+
         let offset = start + self.prng.below(end - start);
         let bit = self.prng.below(8);
         self.bytes.corrupt(file, |bytes| bytes[offset as usize] ^= 1 << bit);
+
         let needs_mark = self.ends_log(file, start);
         Some(Corruption { lie: Lie::BitRot, file, offset, answer, needs_mark })
     }
@@ -235,6 +236,7 @@ impl SimDisk {
         let living = living(self.bytes.files());
         let newest = living.last().copied();
         let has_history = self.newest_snapshot().is_some() || newest > Some(SegmentId(1));
+
         let answer_of = |file: &FileName| match file {
             FileName::Identity => has_history.then_some(Answer::Detect),
             FileName::HardState => Some(Answer::Detect),
@@ -248,15 +250,17 @@ impl SimDisk {
             | FileName::Spare(_)
             | FileName::SnapshotTemp(..) => None,
         };
+
         let candidates: Vec<(FileName, Answer)> =
             self.bytes.files().filter_map(|file| Some((file, answer_of(&file)?))).collect();
         let (file, answer) = *pick(&candidates, &mut self.prng)?;
+
         self.bytes.lose(file);
         let needs_mark = Some(file) == newest.map(FileName::Segment);
         Some(Corruption { lie: Lie::LostFile, file, offset: 0, answer, needs_mark })
     }
 
-    /// Picks a recorded durable write whose loss has a known result.
+    /// Picks a past durable write for which the result of recovery is known if the write is lost.
     fn pick_write(&mut self) -> Option<Replaced> {
         let covered = self.covered();
         let writes: Vec<Replaced> = self
@@ -284,7 +288,7 @@ impl SimDisk {
         pick(&writes, &mut self.prng).cloned()
     }
 
-    /// Returns the other positions in its file where a misdirected write would not be overwritten.
+    /// Returns the offsets to which `write` may be misdirected: all positions in its file that no write has touched since.
     fn stray_places(&self, write: &Replaced) -> Vec<u64> {
         let len_bytes = write.end() - write.offset;
         let file_bytes = self.bytes.len_bytes(write.file).expect("a write's file exists");
@@ -302,6 +306,7 @@ impl SimDisk {
             | FileName::Snapshot(_)
             | FileName::SnapshotTemp(..) => write.offset..write.end(),
         };
+
         (0..=file_bytes.saturating_sub(len_bytes))
             .step_by(BLOCK_BYTES)
             .filter(|at| at + len_bytes <= written_since.start || *at >= written_since.end)
@@ -312,7 +317,7 @@ impl SimDisk {
         self.ledger.covered(&living(self.bytes.files()), self.marked().unwrap_or(0))
     }
 
-    /// Returns the marked blocks of the newest segment.
+    /// Returns the blocks of the newest segment up to the one that the end mark names.
     fn marked_end(&self) -> Vec<Block> {
         let newest = living(self.bytes.files()).pop();
         let marked = self.marked().unwrap_or(0);
@@ -320,12 +325,13 @@ impl SimDisk {
         self.covered().into_iter().filter(is_marked).collect()
     }
 
-    /// Returns whether the last durable block begins at this place.
+    /// Returns whether the last durable block of the log begins at offset `start` of `file`.
     fn ends_log(&self, file: FileName, start: u64) -> bool {
         self.last_durable_block()
             .is_some_and(|it| (FileName::Segment(it.segment), it.start) == (file, start))
     }
 
+    /// Describes the loss or misdirection of `write`, with the result that recovery must give.
     fn told(&self, lie: Lie, write: &Replaced) -> Corruption {
         let Replaced { file, offset, start, .. } = *write;
         let is_record = matches!(file, FileName::Identity | FileName::HardState);
@@ -333,7 +339,7 @@ impl SimDisk {
         Corruption { lie, file, offset, answer, needs_mark: self.ends_log(file, start) }
     }
 
-    /// Returns the headers of the log's segments, and the covered blocks.
+    /// Returns the parts of the log in which recovery must detect corruption: the segment headers, and the blocks whose existence later data proves.
     fn log_parts(&self) -> Vec<Target> {
         let answer = Answer::Detect;
         let headers = living(self.bytes.files()).into_iter().map(|id| Target {
@@ -345,7 +351,7 @@ impl SimDisk {
         headers.chain(self.covered().iter().map(target)).collect()
     }
 
-    /// Returns both copies of each dual record whose copies should agree.
+    /// Returns the headers of both copies in the identity and hard state files, except in a file whose copies may differ after an interrupted update.
     fn record_copies(&self) -> Vec<Target> {
         let files = [FileName::Identity, FileName::HardState];
         let agreeing = files.into_iter().filter(|file| self.is_settled(*file));
@@ -360,8 +366,7 @@ impl SimDisk {
             .collect()
     }
 
-    /// Returns whether both copies of a dual record are valid: its last update completed, or the
-    /// copies are equal anyway.
+    /// Returns whether both copies in the identity or hard state file are valid: the last update of the file completed, or the copies are equal anyway.
     fn is_settled(&self, file: FileName) -> bool {
         let copy = |at: u64| self.bytes.read_at(file, at, BLOCK_BYTES).unwrap_or_default();
         let first = copy(0);

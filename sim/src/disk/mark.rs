@@ -1,10 +1,10 @@
-//! Reads the mark of the log's end without the code in `storage`, to check when it is written.
+//! Reads the end mark, the file that names the last durable block of the write-ahead log. It does not use the code in `storage`, so the simulator can check independently that servers write the mark in time.
 
 use super::SimDisk;
 use super::ledger::{Block, living};
 use mokv::storage::{Disk, FileName};
 
-/// The offset of the block's sequence number in the mark.
+/// The offset in the end mark of the sequence number of the marked block.
 const SEQUENCE_AT: usize = 28;
 
 impl SimDisk {
@@ -13,7 +13,7 @@ impl SimDisk {
         self.ledger.last_durable(&living(self.bytes.files()))
     }
 
-    /// Returns whether the mark reaches `block`, or a fault excuses that it does not.
+    /// Returns whether the end mark names `block` or a later block. A missing mark also counts if a full disk, an interrupted write or a corruption explains it.
     pub(crate) fn is_marked(&self, block: Option<Block>) -> bool {
         block.is_none_or(|block| match self.marked() {
             Some(sequence) => sequence >= block.sequence,
@@ -21,12 +21,12 @@ impl SimDisk {
         })
     }
 
-    /// Returns whether the mark reaches the segment of the last durable block, or a fault excuses that.
+    /// Returns whether the end mark names a block in the segment of the last durable block, or is missing because of an injected fault.
     pub(crate) fn is_segment_marked(&self) -> bool {
         self.is_marked(self.last_durable_block().and_then(|last| self.ledger.first(last.segment)))
     }
 
-    /// Returns the sequence number in the mark, unless the mark is missing or may be damaged.
+    /// Returns the sequence number in the end mark, or `None` if the mark is missing or may be corrupt.
     pub(super) fn marked(&self) -> Option<u64> {
         let bytes = self.bytes.read_at(FileName::LogEnd, 0, SEQUENCE_AT + 8).ok()?;
         let is_sound =

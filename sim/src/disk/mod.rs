@@ -13,10 +13,9 @@
 //! not access the files of an op in flight. Only a crash exposes a partial op, so the partial state
 //! is drawn at the crash.
 //!
-//! Start-up sees the same disk as a directory with folders (`dir`), and so does the operator (`image`).
+//! The start-up code sees the same disk as a directory with folders (`dir`), and so does the operator (`image`).
 //!
-//! Corruption ([`Lie`]) changes durable bytes while the machine is down. While it runs, its disk may
-//! return errors, and bits may rot. The [`Atlas`] decides which machines may be corrupted.
+//! Corruption ([`Lie`]) changes durable bytes while the machine is down. While the machine runs, its disk may return errors, and single bits may flip. The [`Atlas`] decides which machines may be corrupted.
 
 mod atlas;
 mod dir;
@@ -48,7 +47,7 @@ use mokv::replica::DiskUse;
 use mokv::replica::startup::Home;
 use mokv::storage::{BlockWrite, CrashDisk, Disk, DiskOp, FileName, SECTOR_BYTES};
 
-/// The most ops in flight: one for each disk queue of the replica, and a margin.
+/// The most operations in flight: one for each disk queue of the replica, plus a margin.
 const MAX_IN_FLIGHT: usize = 8;
 
 /// One machine's disk.
@@ -59,7 +58,7 @@ pub struct SimDisk {
     plan: DiskPlan,
     /// The positions of log blocks, derived from the ops only.
     ledger: Ledger,
-    /// Submitted ops that are not completed, oldest first. No two of them access the same place.
+    /// The operations that were submitted and have not completed, oldest first. No two of them write to the same position.
     in_flight: Vec<DiskOp>,
     hung: bool,
     full: bool,
@@ -67,28 +66,28 @@ pub struct SimDisk {
     was_full: bool,
     /// The factor by which all ops are slowed down; at least 1.
     slow_factor: u64,
-    /// True if a corruption that recovery may refuse was applied, and no op was submitted since.
+    /// True if a corruption that can make recovery fail was injected, and no operation was submitted since. No second one is injected meanwhile.
     lied: bool,
-    /// True if a bit has rotted while a process ran.
+    /// True if a bit was flipped in a file while a process ran.
     has_rotted: bool,
-    /// Files whose last write was interrupted or corrupted: the copies of a dual record may differ.
+    /// The files whose last write was interrupted or corrupted. The two copies in such an identity or hard state file may differ.
     unsettled: BTreeSet<FileName>,
-    /// The folder of the replica's files.
+    /// The member directory: the folder that holds the replica's files.
     home: Home,
-    /// True if the directory has changed since a replica ran. Its next server may have other files.
+    /// True if start-up or the operator has changed the directory since a replica last ran. The next server may then use other files, so no corruption is injected.
     is_changing: bool,
-    /// The crash that a scenario has planned.
+    /// A crash during start-up that a scripted scenario has requested. It takes precedence over a random crash.
     pub(crate) planned_crash: Option<Crash>,
-    /// The backups that `etcdutl` has restored here, by their origin.
+    /// The backups that `etcdutl` has restored on this disk, by their `origin` hash.
     imports: BTreeMap<u64, Saved>,
-    /// True if the times of the files say that release 0.3.0 has started after the last of these.
+    /// True if the file times show that release 0.3.0 started after the last `etcdutl` restore, and so may have ignored that restore.
     pub(crate) has_ignored_restore: bool,
 }
 
-/// The time at which an op completes.
+/// The result of submitting an operation: when it completes, or that the disk hangs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Submitted {
-    /// The caller completes the op after this time.
+    /// The caller must call [`SimDisk::complete`] after this delay.
     Done {
         /// The delay in microseconds.
         after_us: u64,
@@ -97,7 +96,7 @@ pub enum Submitted {
     Hung,
 }
 
-/// The reason why a change failed. Any part of it may be on the disk.
+/// The reason why a disk operation failed. Any part of the operation may have reached the disk.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum DiskFault {
     /// The device returned an error.
@@ -106,7 +105,7 @@ pub enum DiskFault {
     /// Only the first part of a write was written.
     #[error("only {written_bytes} bytes were written")]
     Short {
-        /// The length of this part.
+        /// The length of the part that was written.
         written_bytes: usize,
     },
     /// The disk has no free space.
@@ -149,12 +148,12 @@ impl SimDisk {
         self.plan.capacity_bytes = Some(capacity_bytes);
     }
 
-    /// Delays each write of a snapshot by this time.
+    /// Adds `delay_us` to the duration of each write to a snapshot file.
     pub fn set_snapshot_delay(&mut self, delay_us: u64) {
         self.plan.snapshot_us = delay_us;
     }
 
-    /// Returns what a driver would measure, if the disk has a size.
+    /// Returns the disk usage as the real driver would measure it, or `None` if the plan gives the disk no size.
     #[must_use]
     pub fn usage(&self) -> Option<DiskUse> {
         let disk_bytes = self.plan.capacity_bytes.or(self.plan.nominal_bytes)?;
@@ -177,7 +176,7 @@ impl SimDisk {
     /// Completes an op that is in flight.
     ///
     /// # Errors
-    /// By plan, or when the disk is full. Any part of the op may then be on the disk.
+    /// When the disk's plan injects an error, or the disk is full. Any part of the op may then be on the disk.
     ///
     /// # Panics
     /// When the op is not in flight, names a file that doesn't exist, or the disk hangs.
@@ -185,11 +184,13 @@ impl SimDisk {
         assert!(!self.hung, "nothing completes on a disk that hangs");
         let at = self.in_flight.iter().position(|flying| is_same_place(flying, op));
         self.in_flight.remove(at.expect("an op completes that was submitted"));
+
         if let Some(fault) = self.fault_of(op) {
             self.unsettled.extend(written(op).map(|write| write.file));
             self.fail(op, fault);
             return Err(fault);
         }
+
         self.begin(op);
         self.bytes.finish(op);
         self.ledger.finished(op);
@@ -199,7 +200,7 @@ impl SimDisk {
         Ok(())
     }
 
-    /// Draws the duration of an op. Ops that hung need a new one when the disk resumes.
+    /// Draws the duration of an operation. The caller draws it again for each hung operation when the disk resumes.
     pub fn delay_us(&mut self, op: &DiskOp) -> u64 {
         self.plan.change_us(op, &mut self.prng) * self.slow_factor + self.plan.flush_us(op)
     }
@@ -212,7 +213,7 @@ impl SimDisk {
     /// Reads up to `len_bytes` at `offset`; fewer only at the end of the file.
     ///
     /// # Errors
-    /// By plan, or when there is no such file.
+    /// When the disk's plan injects a read error, or the file does not exist.
     pub fn read(&mut self, file: FileName, offset: u64, len_bytes: usize) -> io::Result<Bytes> {
         if one_in(self.plan.read_error_one_in, &mut self.prng) {
             return Err(unreadable());
@@ -220,14 +221,14 @@ impl SimDisk {
         self.bytes.read_at(file, offset, len_bytes).map(Bytes::from)
     }
 
-    /// Returns the disk as recovery reads it. By plan, one of the reads may fail.
+    /// Returns a read-only view of the disk for recovery. The disk's plan may make one of its reads fail.
     pub fn view(&mut self) -> ReadView<'_> {
-        // Recovery makes few reads, so the one that fails is drawn once.
+        // Recovery makes only a few reads, so the index of the failing read is drawn once, up front.
         let fails_in = self.plan.read_error_one_in.map(|odds| self.prng.below(odds));
         ReadView { bytes: &self.bytes, fails_in: Cell::new(fails_in) }
     }
 
-    /// Returns the files of the replica, whose reads never fail.
+    /// Returns the replica's files, for reads without injected errors.
     pub(crate) fn files(&self) -> &CrashDisk {
         &self.bytes
     }
@@ -248,7 +249,7 @@ impl SimDisk {
         self.ledger.keep_only(self.bytes.files());
     }
 
-    /// Chooses the folder of a replica that is about to start. A new one has none of the earlier damage.
+    /// Selects the member directory of a replica that is about to start. With `is_new`, the server has a new identity, so the corruption injected into its predecessor's files is forgotten.
     pub(crate) fn enter(&mut self, home: Home, is_new: bool) {
         self.home = home;
         self.bytes.enter(home.dir());
@@ -259,13 +260,12 @@ impl SimDisk {
         }
     }
 
-    /// Returns the folder of the last replica.
+    /// Returns the member directory that the last replica used.
     pub(crate) fn home(&self) -> Home {
         self.home
     }
 
-    /// Suspends or resumes the disk. While it hangs, no op completes. After it resumes, each op
-    /// that was `Hung` is to be completed after a new [`delay_us`](SimDisk::delay_us).
+    /// Suspends or resumes the disk. While it hangs, no operation completes. After it resumes, the caller must complete each operation that was `Hung`, after a new [`delay_us`](SimDisk::delay_us).
     pub fn set_hung(&mut self, hung: bool) {
         self.hung = hung;
     }
@@ -281,7 +281,7 @@ impl SimDisk {
         self.slow_factor = factor.max(1);
     }
 
-    /// Fills the disk with foreign data, or frees it again.
+    /// Makes the disk full, as if another program had used all free space, or frees that space again.
     pub fn set_full(&mut self, full: bool) {
         self.full = full;
         self.was_full |= full;
@@ -298,9 +298,11 @@ impl SimDisk {
         if growth_bytes > 0 && growth_bytes > self.room_bytes() {
             return Some(DiskFault::Full);
         }
+
         if one_in(self.plan.error_one_in, &mut self.prng) {
             return Some(DiskFault::Failed);
         }
+
         let write = written(op)?;
         one_in(self.plan.short_write_one_in, &mut self.prng).then(|| {
             let sectors = (write.padded_bytes / SECTOR_BYTES) as u64;
@@ -333,6 +335,7 @@ impl SimDisk {
         capacity_bytes.saturating_sub(self.bytes.used_bytes())
     }
 
+    /// Applies the part of `op` that reaches the disk before `fault` ends it.
     fn fail(&mut self, op: &DiskOp, fault: DiskFault) {
         match (fault, written(op)) {
             (DiskFault::Short { written_bytes }, Some(write)) => {
@@ -379,11 +382,11 @@ impl SimDisk {
     }
 }
 
-/// A disk as recovery reads it.
+/// A read-only view of a disk for recovery, in which one read may fail.
 #[derive(Debug)]
 pub struct ReadView<'a> {
     bytes: &'a CrashDisk,
-    /// The number of reads that succeed before one fails; `None` if none will.
+    /// The number of reads that succeed before an injected read error; `None` if no read fails.
     fails_in: Cell<Option<u64>>,
 }
 
@@ -431,7 +434,7 @@ fn front_of(write: &BlockWrite, most_bytes: usize) -> BlockWrite {
     BlockWrite { parts: vec![bytes.into()], padded_bytes, kept_bytes, ..*write }
 }
 
-/// Returns whether two ops are the same, given that no two ops in flight access the same place.
+/// Returns whether two operations in flight are the same. Writes are compared by file and offset only, because no two writes in flight share a position.
 fn is_same_place(a: &DiskOp, b: &DiskOp) -> bool {
     match (written(a), written(b)) {
         (Some(a), Some(b)) => (a.file, a.offset) == (b.file, b.offset),

@@ -1,4 +1,4 @@
-//! The latencies and error rates of a disk.
+//! The latencies and error rates of a simulated disk.
 
 use mokv::prng::Prng;
 use mokv::storage::{BlockWrite, DiskOp, FileName};
@@ -8,13 +8,13 @@ use mokv::storage::{BlockWrite, DiskOp, FileName};
 /// Odds are "one in n"; `None` is never. Ranges are in microseconds and inclusive.
 #[derive(Clone, Debug, Default)]
 pub struct DiskPlan {
-    /// The duration of a write, or of a change of names, until it is visible.
+    /// The time until a write, or the creation, renaming or removal of a file, is visible.
     pub write_us: (u64, u64),
-    /// The additional duration until it is durable. A durable write takes both.
+    /// The additional time until a change is durable. A durable write takes `write_us` plus this.
     pub sync_us: (u64, u64),
-    /// The further duration of each flush of a slow machine. No fault multiplies it.
+    /// The extra duration of each flush on a slow machine. The slowdown factors of faults do not apply to it.
     pub flush_us: u64,
-    /// The further duration of each write of a snapshot. A few blocks stand for a large file.
+    /// The extra duration of each write to a snapshot file, so that a snapshot of a few blocks takes as long as a large one.
     pub snapshot_us: u64,
     /// The duration of a read.
     pub read_us: (u64, u64),
@@ -22,19 +22,19 @@ pub struct DiskPlan {
     pub slow_one_in: Option<u64>,
     /// The factor by which a slow op is slower; less than 1 counts as 1.
     pub slow_factor: u64,
-    /// The odds that a change fails.
+    /// The odds that an operation which changes the disk fails.
     pub error_one_in: Option<u64>,
     /// The odds that a read fails.
     pub read_error_one_in: Option<u64>,
     /// The odds that a write ends early.
     pub short_write_one_in: Option<u64>,
-    /// The odds that a process crashes while it changes its directory.
+    /// The odds that a process crashes while it changes its data directory, for example during start-up.
     pub crash_one_in: Option<u64>,
-    /// Half of those crashes are power losses.
+    /// If true, half of the crashes of `crash_one_in` are power losses.
     pub loses_power: bool,
     /// The capacity of the disk; `None` is no limit.
     pub capacity_bytes: Option<u64>,
-    /// The size that a disk without a capacity reports. Its files may exceed that.
+    /// The size that a disk without `capacity_bytes` reports. It is not enforced, so the files may exceed it.
     pub nominal_bytes: Option<u64>,
 }
 
@@ -52,7 +52,7 @@ impl DiskPlan {
         self.slowed(took_us, prng)
     }
 
-    /// Returns the time that a slow machine adds to `op`.
+    /// Returns the extra time of `op`: `snapshot_us` for a write to a snapshot, `flush_us` for a flush, and otherwise 0.
     pub(super) fn flush_us(&self, op: &DiskOp) -> u64 {
         if let DiskOp::Write(BlockWrite { file: FileName::SnapshotTemp(..), .. }) = op {
             return self.snapshot_us;

@@ -17,7 +17,7 @@ use mokv::types::{
     Revision, SnapshotMeta, Term,
 };
 
-/// A header and six blocks, so that the log often begins a new segment.
+/// A segment holds only its header and six blocks, so that the log often begins a new segment.
 const SEGMENT_BYTES: u64 = 7 * 4096;
 const CLUSTER: ClusterId = ClusterId(9);
 const IDENTITY: Identity = Identity { node: NodeId(5), cluster: Some(CLUSTER) };
@@ -29,7 +29,7 @@ const LIES: [Lie; 5] =
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct State {
     hard_state: HardState,
-    /// Index and term.
+    /// The index and term of the newest snapshot.
     snapshot: (u64, u64),
     /// The entries after the snapshot, by index.
     log: BTreeMap<u64, Entry>,
@@ -67,10 +67,9 @@ enum End {
 struct Machine {
     disk: SimDisk,
     storage: Storage,
-    /// The last one is the current state. A crash may also leave any of the others.
+    /// The states that recovery may find after a crash. The last one is the current state.
     states: Vec<State>,
-    /// The state before a snapshot that is being installed. A crash may leave it until the log has
-    /// been restarted, because the snapshot may be lost until then.
+    /// The state from before the snapshot that is being installed. Recovery may find it until the log has been restarted after the snapshot, because a crash may lose the snapshot until then.
     before_install: Option<State>,
     prng: Prng,
     /// The number of ops that complete before the process is killed.
@@ -268,7 +267,7 @@ fn meta(index: u64, term: u64) -> SnapshotMeta {
     }
 }
 
-/// Creates an entry with unique bytes. Otherwise a torn write over a torn one could complete it.
+/// Creates an entry with unique bytes. With equal bytes, two torn writes at the same position could add up to a complete block.
 fn entry(index: u64, term: u64, value_bytes: usize, salt: u64) -> Entry {
     let mut builder = EntryBuilder::new(EntryKind::Commands, value_bytes);
     let value = salt.to_le_bytes().into_iter().cycle().take(value_bytes).collect();
@@ -283,7 +282,7 @@ fn crashed_machine(seed: u64) -> Machine {
         if life > 0 {
             machine.go_on();
         }
-        // Short lifetimes cause crashes in quick succession, in which torn writes are overwritten.
+        // A small number of operations makes the next crash follow soon, while torn writes are still being overwritten.
         machine.ops_left = [4, 15, 60][machine.prng.below(3) as usize];
         machine.ops_left = machine.prng.below(machine.ops_left);
         while machine.live().is_ok() {}

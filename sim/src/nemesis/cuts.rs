@@ -13,7 +13,7 @@ use crate::world::World;
 const MAX_FLAPS: u64 = 8;
 /// The longest phase of a flapping partition, in µs.
 const FLAP_US: u64 = 700_000;
-/// The longest duration of half of all partitions, in µs. It is too short for peers to time out.
+/// The longest duration of a short partition, in µs. Half of all partitions are short, and end before peers time out.
 const SHORT_US: u64 = 300_000;
 
 impl Nemesis {
@@ -30,7 +30,7 @@ impl Nemesis {
         self.cut(paths, world);
     }
 
-    /// Makes the paths of a partition drop large messages only, some of them in one direction.
+    /// Makes the paths across a random partition drop only large messages, as an MTU black hole does. Some paths do so in one direction only.
     pub(super) fn narrow(&mut self, victim: usize, world: &mut World) {
         let mut paths = self.shape(victim, world);
         paths.retain(|_| self.prng.below(4) > 0);
@@ -56,19 +56,23 @@ impl Nemesis {
         self.later(most_us, Sequel::Mend(paths), world);
     }
 
+    /// Draws one of the shapes in the module's doc, and returns the paths that it blocks.
     fn shape(&mut self, victim: usize, world: &World) -> Vec<Path> {
         let hosts = world.hosts.len();
         let mut order: Vec<usize> = (0..hosts).collect();
         self.prng.shuffle(&mut order);
-        // The first machine is the one that a partition may isolate.
+
+        // Puts `victim` first, because the first machine is the one that the "alone" shape isolates.
         order.retain(|at| *at != victim);
         order.insert(0, victim);
+
         let place = |host: usize| order.iter().position(|at| *at == host).expect("each has one");
         let middle = 1 + self.prng.below(hosts as u64 - 1) as usize;
         let shape = self.prng.below(4);
         let is_cut = |(from, to): &Path| {
             let a = place(*from);
             let b = place(*to);
+            // The shapes, in order: halves, alone, bridge, ring.
             match shape {
                 0 => (a < middle) != (b < middle),
                 1 => a == 0 || b == 0,
@@ -76,6 +80,7 @@ impl Nemesis {
                 _ => !(a.abs_diff(b) == 1 || a.abs_diff(b) == hosts - 1),
             }
         };
+
         all_paths(hosts).filter(is_cut).collect()
     }
 }

@@ -1,4 +1,4 @@
-//! Slow, hanging, full and corrupted disks.
+//! The nemesis's disk faults: slow, hanging, full and corrupted disks.
 
 use super::{LASTING_US, Nemesis, Sequel};
 use crate::disk::Lie;
@@ -9,12 +9,12 @@ use crate::world::World;
 const MAX_SLOW_FACTOR: u64 = 400;
 /// The longest hang of a disk, in µs. It exceeds the time after which a leader must step down.
 const HANG_US: u64 = 4_000_000;
-/// The longest delay of a log before a crash, in µs. A leader would step down soon after that.
+/// The longest time for which log writes are held back before a crash, in µs. A leader would step down soon after that.
 const LOG_DELAY_US: u64 = 1_200_000;
-/// The faults that may end such a delay.
+/// The faults that may crash a machine while its log writes are held back.
 const CRASHES: [Fault; 3] = [Fault::Kill, Fault::PowerLoss, Fault::Blackout];
 
-/// A crash that strikes only if its machine has applied more than it has stored.
+/// A scheduled crash that happens only if the machine's server has applied entries that are not yet on its disk.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Ambush {
     pub(super) at_us: u64,
@@ -23,8 +23,7 @@ pub(super) struct Ambush {
 }
 
 impl Nemesis {
-    /// Sometimes delays a log under load, and plans a crash for the end of that. The two overlap with the
-    /// fault that has just struck `victim`, such as a full disk, a change of the members or an upgrade.
+    /// Sometimes holds back the log writes of a machine under load, and schedules a crash for the end of that delay. The server can then crash with applied entries that are not on its disk. This overlaps with the fault that was just injected into `victim`, such as a full disk, a membership change or an upgrade.
     pub(super) fn delay_log(&mut self, victim: usize, world: &mut World) {
         let crash = CRASHES[world.prng.below(CRASHES.len() as u64) as usize];
         if !world.plan.has(Fault::SlowDisk) || !world.plan.has(crash) {
@@ -63,17 +62,17 @@ impl Nemesis {
         self.later(LASTING_US, Sequel::Empty(host), world);
     }
 
-    /// Kills the process of a machine, and corrupts the disk while it is down. Bits may also flip in
-    /// the files or the memory of a process that runs on.
+    /// Kills the process of a machine, and corrupts the disk while it is down. For [`Fault::BitRot`], it may instead flip a bit in the files or the memory of a process that keeps running.
     pub(super) fn lie(&mut self, fault: Fault, host: usize, world: &mut World) {
         if world.hosts[host].is_retired || !world.may_damage(host) {
             return;
         }
+
         let is_done = match self.prng.below(3) {
-            // It could run on and become a voter, which the atlas does not foresee.
+            // A server that is not a member yet could keep running with the corruption and become a voter, which the fault atlas does not account for.
             _ if !world.is_member(host) => false,
             0 if fault == Fault::BitRot => world.rot_in_use(host),
-            // A leader would answer the clients of a follower with a full disk.
+            // Memory is not corrupted in runs with full disks. The leader executes commands for a follower whose log is full, so a corrupt leader would still send wrong results to clients.
             1 if fault == Fault::BitRot && !world.plan.has(Fault::FullDisk) => {
                 world.flip_memory(host)
             }
@@ -82,6 +81,7 @@ impl Nemesis {
         if is_done {
             return;
         }
+
         let kinds: &[Lie] = match fault {
             Fault::LostWrite => &[Lie::LostWrite, Lie::LostEnd, Lie::LostFile],
             Fault::MisdirectedWrite => &[Lie::MisdirectedWrite],

@@ -1,4 +1,4 @@
-//! Moves from etcd in place, and leaves the rest to a supervisor.
+//! The operator's procedure for a migration in place from etcd: freeze etcd, then swap its program for mökv on each machine. Afterwards only a process supervisor acts.
 //!
 //! ```text
 //!   freeze a majority ──> swap some ──> swap the others ──> all serve one cluster, with etcd's last data
@@ -6,8 +6,7 @@
 //!         └─── thaw, write <──┴── start etcd again, on enough of them
 //! ```
 //!
-//! Members miss a freeze or a thaw, and outdated copies keep running. The flags of a member name all
-//! others, only the earlier ones as under kubeadm, or none. No write that etcd has acknowledged may be lost.
+//! Some members miss a freeze or a thaw, and servers with outdated data keep running. The flags of a member name all other members, only the earlier ones as under kubeadm, or none. No write that etcd has acknowledged may be lost.
 
 use super::Operator;
 use crate::invariants::Seen;
@@ -18,16 +17,22 @@ impl Operator<'_> {
     pub(super) fn migrate(&mut self) -> Result<(), Violation> {
         let mut states = self.save_states()?.into_iter();
         let mut etcd = Etcd::new(self.world, states.next().expect("there is one"));
+
+        // The seeds of each machine are all others, only the earlier ones, or none.
         let style = self.prng.below(3) as usize;
         self.world.hosts.iter_mut().for_each(|it| {
             it.seeded =
                 [None, Some(it.number), Some(0)][style].map(|count| Vec::from_iter(0..count))
         });
+
         if !self.one_in(4) {
             self.begin_faults();
         }
+
         let quorum = self.quorum(&etcd);
         etcd.freeze(self.world, &quorum);
+
+        // Each further backup stands for the writes of one aborted migration, in which etcd runs again.
         for data in states {
             let count = 1 + self.prng.below(quorum.len() as u64) as usize;
             self.swap(&mut etcd, count)?;
@@ -37,6 +42,7 @@ impl Operator<'_> {
             }
             self.thaw_and_freeze(&mut etcd, data)?;
         }
+
         self.swap(&mut etcd, usize::MAX)?;
         self.end_faults()?;
         let judged = self.judge(true);
@@ -46,7 +52,7 @@ impl Operator<'_> {
         Ok(())
     }
 
-    /// Returns one to three backups, each with later writes.
+    /// Saves one to three backups of the running cluster, each with later writes than the one before. They serve as the successive states of etcd.
     fn save_states(&mut self) -> Result<Vec<Backup>, Violation> {
         let mut states = Vec::new();
         for _ in 0..=self.prng.below(3) {
@@ -58,7 +64,7 @@ impl Operator<'_> {
         Ok(states)
     }
 
-    /// Returns a majority of the machines, or all that run etcd.
+    /// Picks machines that run etcd: either a bare majority of all machines, or all that run it.
     fn quorum(&mut self, etcd: &Etcd) -> Vec<usize> {
         let mut quorum = self.machines();
         quorum.retain(|at| etcd.running.contains(at));
@@ -68,7 +74,7 @@ impl Operator<'_> {
         quorum
     }
 
-    /// Starts mökv on up to `count` further machines, together or one by one.
+    /// Starts mökv instead of etcd on up to `count` more machines, together or one by one.
     fn swap(&mut self, etcd: &mut Etcd, count: usize) -> Result<(), Violation> {
         let mut machines = self.machines();
         let are_together = self.one_in(3);
@@ -88,7 +94,7 @@ impl Operator<'_> {
         etcd.check(self.world)
     }
 
-    /// Starts etcd again, on all machines or on some. Returns whether a majority runs it then.
+    /// Starts etcd again, on all machines or on a random subset. Returns whether a majority runs etcd afterwards.
     fn go_back(&mut self, etcd: &mut Etcd, are_all: bool) -> Result<bool, Violation> {
         let mut all_start = true;
         for at in self.machines() {
@@ -96,6 +102,7 @@ impl Operator<'_> {
                 all_start &= etcd.start(self.world, at);
             }
         }
+
         if !etcd.had_no_majority && !all_start {
             let detail = "etcd refuses a directory, and no majority was swapped".to_owned();
             return Err(Violation { property: Property::Remedy, detail });
@@ -103,7 +110,7 @@ impl Operator<'_> {
         Ok(etcd.running.len() > self.world.hosts.len() / 2)
     }
 
-    /// Lets etcd acknowledge further writes. Some databases still have the alarm from before those.
+    /// Thaws etcd, lets it acknowledge more writes, and freezes it again. Some members do not commit their database in between, so it still has the alarm of the earlier freeze.
     fn thaw_and_freeze(&mut self, etcd: &mut Etcd, data: Backup) -> Result<(), Violation> {
         let quorum = self.quorum(etcd);
         etcd.thaw(self.world, &quorum, data);
@@ -112,14 +119,16 @@ impl Operator<'_> {
                 etcd.store(self.world, at);
             }
         }
+
         if self.one_in(3) {
-            // The operator forgets to freeze again.
+            // The operator forgets to freeze etcd again and swaps all machines. No cluster may be bootstrapped from that data.
             self.swap(etcd, usize::MAX)?;
             if !self.go_back(etcd, true)? {
                 let detail = "a cluster is founded after a thaw".to_owned();
                 return Err(Violation { property: Property::Restore, detail });
             }
         }
+
         let quorum = self.quorum(etcd);
         etcd.freeze(self.world, &quorum);
         Ok(())

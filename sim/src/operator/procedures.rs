@@ -1,4 +1,4 @@
-//! The manual's procedures for repairs, and those of etcd's tools, with operators' mistakes.
+//! The recovery procedures of the manual and of etcd's tools, as the simulated operator runs them, including typical operator errors.
 
 use super::{LOOK_US, Operator};
 use crate::disk::Lie;
@@ -7,11 +7,11 @@ use crate::plan::{Founding, Procedure};
 use crate::violation::{Property, Violation};
 use crate::world::{Restore, World};
 
-/// The longest pause between two steps, in µs.
+/// The longest pause between two steps of a procedure, in µs.
 const STEP_US: u64 = 3_000_000;
-/// The longest wait for the result of a step, in µs. The operator then goes on regardless.
+/// The longest wait for the result of a step, in µs. After that the operator continues without the result.
 const RESULT_US: u64 = 10_000_000;
-/// The most tries of a restore. Each may meet a crash, or a full disk.
+/// The most attempts of a restore. Each attempt may fail because of a crash or a full disk.
 const RESTORE_TRIES: u32 = 100;
 
 impl Operator<'_> {
@@ -28,7 +28,7 @@ impl Operator<'_> {
         self.pause(2 * STEP_US)
     }
 
-    /// Empties all machines, and starts them with their first settings.
+    /// Wipes all machines, and starts them with their initial settings so that they bootstrap a new cluster.
     fn found(&mut self) {
         self.world.is_fragile = true;
         self.world.watch.expect_founding();
@@ -40,13 +40,13 @@ impl Operator<'_> {
         }
     }
 
-    /// Saves a backup, and restores it later on one, some or all machines. Some machines are off meanwhile,
-    /// and return with their old data.
+    /// Saves a backup, and later restores it on one, some or all machines. Some machines are powered off during the restore, and return with their old data.
     fn restore(&mut self) -> Result<(), Violation> {
         self.pause(STEP_US)?;
         let saved = self.machines().into_iter().find_map(|at| self.world.save(at));
         let Some(backup) = saved.or(self.backup.clone()) else { return Ok(()) };
         self.pause(STEP_US)?;
+
         self.world.is_fragile = true;
         let machines = self.machines();
         machines.iter().for_each(|at| self.stop(*at));
@@ -58,13 +58,15 @@ impl Operator<'_> {
         let is_etcdutl = self.one_in(2) || self.world.plan.is_managed() && self.one_in(2);
         let listed = [&present[..1], present, &machines, &machines][self.prng.below(4) as usize];
         let listed = if is_etcdutl { listed } else { &[] };
-        // Without a number of members, copies agree only while they reach each other.
+
+        // Several machines get the backup only if the servers are given the number of members. Without it, restored servers agree on one cluster only while they can reach each other.
         let most = match self.world.plan.founding {
             _ if is_etcdutl => listed.len().min(present.len()),
             Founding::Together => present.len(),
             Founding::One | Founding::Majority => 1,
         };
         let copies = if self.one_in(2) { most } else { 1 + self.prng.below(most as u64) as usize };
+
         let restore = self.world.order_restore(backup, listed);
         present[copies..].iter().for_each(|at| self.empty(*at));
         for at in &present[..copies] {
@@ -75,10 +77,11 @@ impl Operator<'_> {
                 self.use_mokv(*at, &restore)?
             }
         }
+
         self.start_in_any_order(present, lost)
     }
 
-    /// Puts the files of `etcdutl` in place. The old server may run once more before that.
+    /// Replaces a machine's data by the files that `etcdutl snapshot restore` writes. Sometimes the old server runs once more before that.
     fn use_etcdutl(&mut self, at: usize, restore: &Restore) -> Result<(), Violation> {
         if self.one_in(8) {
             self.world.kept_down.remove(&at);
@@ -100,17 +103,19 @@ impl Operator<'_> {
             if self.world.restore(at, restore) {
                 return Ok(());
             }
+
             self.pause(STEP_US / 4)?;
-            // The command can be repeated, unless it has left data.
+            // A failed restore can simply be repeated, unless it has already written the identity file.
             if self.world.hosts[at].disk.paths().iter().any(|path| path.ends_with("identity")) {
                 self.empty(at);
             }
         }
+
         let detail = format!("no restore succeeds on n{}", at + 1);
         Err(Violation { property: Property::Restore, detail })
     }
 
-    /// Starts machines. The old ones come before the others, among them, or after the faults.
+    /// Starts the `new` machines. The `old` machines, which still have their old data, start before them, among them, or only after the faults have ended.
     fn start_in_any_order(&mut self, new: &[usize], old: &[usize]) -> Result<(), Violation> {
         let mut order = [new, old].concat();
         match self.prng.below(3) {
@@ -128,7 +133,7 @@ impl Operator<'_> {
         Ok(())
     }
 
-    /// Loses all machines but one, and forces that one. Sometimes this happens twice.
+    /// Simulates the loss of all machines but one, and starts the survivor with `force-new-cluster`. Sometimes the survivor is forced twice.
     fn force(&mut self) -> Result<(), Violation> {
         self.pause(STEP_US)?;
         let mut machines = self.machines();
@@ -136,23 +141,28 @@ impl Operator<'_> {
         let Some(place) = machines.iter().position(|at| has_data(self.world, *at)) else {
             return Ok(());
         };
+
         let mut survivor = machines.swap_remove(place);
         if self.one_in(4) {
             self.begin_healing(survivor)?;
         }
+
+        // Some of the other machines are replaced by empty ones. The rest keep their old data, and may return.
         self.world.is_fragile = true;
         machines.iter().for_each(|at| self.stop(*at));
         let (replaced, lost) =
             machines.split_at(self.prng.below(machines.len() as u64 + 1) as usize);
         replaced.iter().for_each(|at| self.empty(*at));
+
         if self.one_in(3) {
             let early = if self.one_in(3) { lost } else { &[] };
             self.start_in_any_order(replaced, early)?;
             self.pause(STEP_US)?;
         }
+
         self.stop(survivor);
         let mut lost = lost.to_vec();
-        // A copy that ignored the setting would run beside its original.
+        // Sometimes the data is forced on another machine, but only if the flag is sure to take effect. A copy that ignored the flag would run beside its original with the same id.
         let host = &self.world.hosts[survivor];
         let is_plain = host.lied.is_none()
             && has_data(self.world, survivor)
@@ -161,6 +171,7 @@ impl Operator<'_> {
             self.move_data(survivor, *other);
             lost.push(std::mem::replace(&mut survivor, *other));
         }
+
         if self.force_on(survivor)? && self.one_in(3) {
             self.world.hosts[survivor].is_forced = false;
             self.restart(survivor)?;
@@ -169,7 +180,7 @@ impl Operator<'_> {
         self.start_in_any_order(replaced, &lost)
     }
 
-    /// Loses some machines, which may be too few for a recovery, and tries `mokv recover` on each of the others.
+    /// Stops some machines, and tries `mokv recover` on each of the others until it succeeds. A majority may be left, in which case the command must not act.
     fn recover_by_command(&mut self) -> Result<(), Violation> {
         self.pause(STEP_US)?;
         self.world.is_fragile = true;
@@ -193,15 +204,17 @@ impl Operator<'_> {
                 break;
             }
         }
+
         for at in survivors.iter().chain(lost) {
             if self.world.hosts[*at].is_down() && self.one_in(2) {
                 self.world.rejoin(*at);
             }
         }
+
         self.start_in_any_order(&[survivors, replaced].concat(), lost)
     }
 
-    /// Runs `mokv recover`, and confirms any plan. Returns whether it has acted in time.
+    /// Runs `mokv recover` on a machine, and confirms any plan that it proposes. Returns whether a new cluster was created before the timeout.
     fn recover_on(&mut self, at: usize) -> Result<bool, Violation> {
         let newest = self.world.watch.newest_genesis();
         for _ in 0..RESULT_US / LOOK_US {
@@ -219,7 +232,7 @@ impl Operator<'_> {
         Ok(self.world.watch.newest_genesis() != newest)
     }
 
-    /// Damages the log of a member, and waits until it has quarantined its files.
+    /// Corrupts the log of a member, and waits until the member has quarantined its files to heal.
     fn begin_healing(&mut self, at: usize) -> Result<(), Violation> {
         self.world.note_replaced();
         if !self.world.may_damage(at) {
@@ -234,7 +247,7 @@ impl Operator<'_> {
         Ok(())
     }
 
-    /// Copies a directory to another machine, to force it there.
+    /// Copies a data directory to another machine, so that `force-new-cluster` can be run there.
     pub(super) fn move_data(&mut self, from: usize, to: usize) {
         let image = self.world.hosts[from].disk.copy();
         let restore = self.world.hosts[from].restore;
@@ -246,7 +259,7 @@ impl Operator<'_> {
         self.world.watch.counts.add(Seen::CopiedDirectory);
     }
 
-    /// Starts a server with `force-new-cluster`. Returns whether that has acted in time.
+    /// Restarts a server with `force-new-cluster`. Returns whether it created a new cluster before the timeout.
     pub(super) fn force_on(&mut self, at: usize) -> Result<bool, Violation> {
         let newest = self.world.watch.newest_genesis();
         self.world.hosts[at].is_forced = true;
@@ -254,7 +267,7 @@ impl Operator<'_> {
         Ok(self.world.watch.newest_genesis() != newest)
     }
 
-    /// Restarts a server, and waits until it runs or is refused.
+    /// Restarts a server, and waits until it runs or its start has failed.
     fn restart(&mut self, at: usize) -> Result<(), Violation> {
         self.stop(at);
         self.world.hosts[at].refusal = None;
@@ -264,23 +277,25 @@ impl Operator<'_> {
         self.wait(RESULT_US, is_over).map(drop)
     }
 
-    /// Forces a member that cannot reach the others, although they work. The operator then wants those.
+    /// Cuts a member off from a working cluster, and forces a new cluster on it by mistake. The original cluster remains the operator's target.
     fn force_by_mistake(&mut self) -> Result<(), Violation> {
         let at = self.machines()[0];
         let old = self.wanted;
         self.world.is_fragile = true;
+
         let others = (0..self.world.hosts.len()).filter(|other| *other != at);
         let paths = Vec::from_iter(others.flat_map(|other| [(at, other), (other, at)]));
         paths.iter().for_each(|path| self.world.network.block(*path));
         self.force_on(at)?;
         paths.iter().for_each(|path| self.world.network.unblock(*path));
         self.pause(STEP_US)?;
+
         self.end_faults()?;
         self.wanted = old;
         Ok(())
     }
 
-    /// Copies all directories while their servers run, and later puts the copies back, as kubeadm does.
+    /// Copies all data directories while their servers run, and later puts the copies back, as kubeadm's rollback does.
     fn roll_back(&mut self) -> Result<(), Violation> {
         let copies = self.world.copy_all();
         self.pause(3 * STEP_US)?;

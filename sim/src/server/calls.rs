@@ -1,7 +1,6 @@
-//! The transport of a process: carries calls to the service, and their encoded responses back.
+//! The simulated client transport of a server process: carries calls to the service, and their encoded responses back.
 //!
-//! It follows the protocol of `service/call.rs`, and checks that the service does: one response at
-//! a time, whole messages, one end for each call, and nothing in use once all calls have ended.
+//! It follows the protocol of `service/call.rs`, and checks that the service does too: one response at a time, whole messages, one end for each call, and no resource in use once all calls have ended.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
@@ -19,27 +18,27 @@ use mokv::service::{
 use mokv::store::AuthError;
 use mokv::types::{ClusterId, LogRoom};
 
-/// The longest time that the job of a call takes, such as the hash of a password, in µs.
+/// The longest duration of a call's background job, such as hashing a password, in µs.
 const JOB_US: u64 = 200_000;
-/// The longest time for which the grant of a lock waits to be sent, in µs.
+/// The longest delay before the response that grants a lock is sent, in µs. A cancellation can overtake the grant meanwhile.
 const GRANT_US: u64 = 10_000;
 
-/// The least time for which a server waits for a majority, in ms. A write joins a batch up to 100 ms old.
+/// The least time for which a write waits for a majority before it may fail with an unknown outcome, in ms. It is 100 ms less than the server's timeout, because a write may join a batch that is already that old.
 const OUTAGE_MS: u64 = 4_900;
 
 /// A call that has not ended.
 #[derive(Debug)]
 pub(super) struct Open {
     rpc: Rpc,
-    /// The encoded responses that the client does not have, each message behind its length.
+    /// The encoded response messages that the client has not received yet, each prefixed by its length.
     buffer: BytesMut,
-    /// The input that follows once the client has read the last response.
+    /// The input for the service once the client has read the last response. `None` if no response is unread.
     unread: Option<service::Input>,
-    /// Messages of the client that the service has not asked for.
+    /// Messages from the client that the service has not asked for yet.
     unsent: Vec<Request>,
     is_receiving: bool,
     is_cancelled: bool,
-    /// The outcome of its write must be known until this time.
+    /// If the call's write fails with an unknown outcome before this time, that is a violation.
     known_until_ms: u64,
 }
 
@@ -57,7 +56,7 @@ impl Pace {
 }
 
 impl Open {
-    /// Checks a response, and passes on its whole messages, unless the client takes all at the end.
+    /// Buffers a response, and reports it to the invariant checker. Complete messages go to the client at once, except for lock calls and calls in the history, which get them later.
     fn send(&mut self, request: RequestId, response: &Response, turn: &mut Turn<'_>) {
         response.put(&mut self.buffer, |out, len_bytes| out.put_u32(len_bytes as u32));
         let messages: Vec<Bytes> = match self.rpc.recorded {
@@ -73,7 +72,7 @@ impl Open {
         self.rpc.request.method().row().shape == Shape::Wait
     }
 
-    /// Passes on the grant of a lock, unless a cancellation has overtaken it.
+    /// Sends the buffered response that grants a lock, unless the call was cancelled in the meantime.
     fn send_grant(&mut self, request: RequestId, turn: &mut Turn<'_>) {
         let Some(message) = self.is_lock().then(|| self.message()).flatten() else { return };
         if self.is_cancelled {
@@ -83,7 +82,7 @@ impl Open {
         turn.actions.push(Action::Reply { request, reply: Reply::Message(message) });
     }
 
-    /// Takes the next whole message.
+    /// Removes the next complete message from the buffer, if there is one.
     fn message(&mut self) -> Option<Bytes> {
         let len_bytes = u32::from_be_bytes(*self.buffer.first_chunk()?) as usize;
         (self.buffer.len() >= 4 + len_bytes).then(|| {
@@ -99,22 +98,26 @@ impl Server {
         self.calls.values().next().map(|open| &open.rpc.request)
     }
 
+    /// Opens a client call on one of the executors. A server that no longer listens, or whose memory was corrupted, rejects it.
     pub(super) fn open(&mut self, request: RequestId, rpc: Rpc, turn: &mut Turn<'_>) {
         if !self.is_listening || self.is_flipped() {
             return turn.actions.push(Action::Answer { request, answer: Return::NotDone });
         }
+
         let serving = self.mesh.layout.serving();
         let connection = rpc.connection.unwrap_or_else(|| turn.prng.next_u64());
         let executor = (serving.start + connection as usize % serving.len()) as u16;
         let mut taken = self.calls.keys().filter(|id| id.executor == executor).map(|id| id.slot);
         let slot = (0..).find(|slot| taken.next() != Some(*slot)).expect("a slot is free");
         let id = CallId { executor, slot, generation: request.0 as u32 };
+
         turn.say(|| format!("opens call {}: {:?}", request.0, rpc.request.method()), self.id);
         turn.watch.asks(request, &rpc, self.service.replica());
         if let Some(timeout_ms) = rpc.head.timeout_ms {
             turn.actions
                 .push(Action::Later { after_us: timeout_ms * 1_000, input: Input::Deadline(id) });
         }
+
         let envelope = Envelope::new(rpc.head.clone(), rpc.request.clone(), TxnLimits::DEFAULT);
         let buffer = BytesMut::new();
         let unsent = Vec::new();
@@ -133,7 +136,7 @@ impl Server {
         self.pass(id, service::Input::Open(envelope), turn.now_ms);
     }
 
-    /// Notes that this server has entered a cluster, whose records must know its open calls.
+    /// Reports to the invariant checker that this server has entered a cluster. The checker keeps records per cluster, so the server's open calls are reported again.
     pub(super) fn enter(&self, cluster: ClusterId, turn: &mut Turn<'_>) {
         if turn.watch.enters(self.id, cluster) {
             turn.watch.begins_turn(self.id, self.service.replica());
@@ -160,13 +163,13 @@ impl Server {
         self.pass_messages(id, turn.now_ms);
     }
 
-    /// Cancels a call. If it has ended, the service must ignore this.
+    /// Cancels a call. The call may have ended already, in which case the service must ignore the cancellation.
     pub(super) fn cancel(&mut self, id: CallId, now_ms: u64) {
         self.calls.entry(id).and_modify(|open| open.is_cancelled = true);
         self.pass(id, service::Input::Cancel, now_ms);
     }
 
-    /// Tells the service that a client has read its response.
+    /// Notifies the service that a client has read its response, so that the service may send the next one.
     pub(super) fn taken(&mut self, id: CallId, turn: &mut Turn<'_>) {
         let input = self.calls.get_mut(&id).and_then(|open| {
             open.send_grant(request_of(id), turn);
@@ -175,8 +178,7 @@ impl Server {
         self.pass(id, input.unwrap_or(service::Input::Credit), turn.now_ms);
     }
 
-    /// Notes that the open writes may end with an unknown outcome: this
-    /// server stops, was removed, installs a snapshot, or cannot store the log.
+    /// Allows the open writes to end with an unknown outcome if this server is stopping, was removed, is installing a snapshot, or cannot store the log. In these states it may never see their result.
     pub(super) fn excuse_unknown_outcomes(&mut self) {
         let replica = self.service.replica();
         if self.is_stopping
@@ -188,13 +190,13 @@ impl Server {
         }
     }
 
-    /// Refuses new calls, and ends those that could last for ever.
+    /// Starts rejecting new calls, and ends the calls that could last forever, such as watches.
     pub(super) fn stop_listening(&mut self, now_ms: u64) {
         self.is_listening = false;
         let endless = self.calls.iter().filter(|(_, open)| open.rpc.request.method().is_endless());
         for (id, method) in Vec::from_iter(endless.map(|(id, it)| (*id, it.rpc.request.method()))) {
             match method {
-                // The sessions check these last responses as they check all others.
+                // A watch stream gets its final responses, which the watcher sessions check like all others.
                 Method::Watch => self.pass(id, service::Input::Drain, now_ms),
                 _ => self.cancel(id, now_ms),
             }
@@ -229,7 +231,7 @@ impl Server {
         had_any
     }
 
-    /// Checks that nothing is in use without calls.
+    /// Checks for leaks: a server without open calls must have no budget, watcher or timer in use.
     pub(super) fn check_rest(&self, turn: &mut Turn<'_>) {
         if self.calls.is_empty() && !(self.service.is_at_rest() && self.mesh.is_at_rest()) {
             let detail =
@@ -243,6 +245,7 @@ impl Server {
             let detail = format!("{} continues call {} after its end", self.id, id.generation);
             return turn.watch.report(Property::Calls, detail);
         };
+
         let (response, next) = match output {
             Output::More(response) => (response, service::Input::Credit),
             Output::Last(response) => (response, service::Input::Close),
@@ -253,7 +256,7 @@ impl Server {
             Output::End(result) => {
                 match &result {
                     Ok(Some(last)) => open.send(request_of(id), last, turn),
-                    // This tells as much about a key as a value does.
+                    // "Key not found" reveals the state of a key just as a value does, so it is checked like a response.
                     Err(Error::KeyNotFound) => {
                         turn.watch.responds(request_of(id), &open.rpc, &[], true);
                     }
@@ -262,10 +265,12 @@ impl Server {
                 return self.end(id, result.map(drop), turn);
             }
         };
+
         if open.unread.replace(next).is_some() {
             let detail = format!("{} responds to call {} without credit", self.id, id.generation);
             turn.watch.report(Property::Calls, detail);
         }
+
         open.send(request_of(id), &response, turn);
         let after_us =
             if open.is_lock() { turn.prng.below(GRANT_US) } else { open.rpc.pace.read_us(turn) };
@@ -285,17 +290,19 @@ impl Server {
         let mut open = self.calls.remove(&id).expect("the call is open");
         open.send_grant(request, turn);
 
-        // The checks concern the kind of a refusal, and not its words.
+        // The checks compare only the kind of a permission error, so its details are dropped here.
         let result = match result {
             Err(Error::Denied(_)) => Err(AuthError::PermissionDenied.into()),
             result => result,
         };
+
         turn.watch.ends(self.id, request, &result);
         let is_write = open.rpc.recorded.is_some() && !open.is_cancelled;
         if is_write && result == Err(Error::OutcomeUnknown) && turn.now_ms < open.known_until_ms {
             let detail = format!("{} does not know the outcome of call {}", self.id, request.0);
             turn.watch.report(Property::Failover, detail);
         }
+
         let result = if open.is_cancelled { Err(open.rpc.request.method().late()) } else { result };
         turn.say(|| format!("ends call {}: {result:?}", request.0), self.id);
         let messages: Vec<Bytes> = std::iter::from_fn(|| open.message()).collect();
@@ -303,6 +310,7 @@ impl Server {
             let detail = format!("{} ends call {} within a message", self.id, request.0);
             turn.watch.report(Property::Answers, detail);
         }
+
         turn.actions.push(match open.rpc.recorded {
             Some(call) => {
                 let result = result.map(|()| messages);
@@ -320,16 +328,16 @@ impl Server {
     }
 }
 
-/// Returns the request of a call, whose number is its generation.
+/// Returns the id of the request that opened a call. The simulator stores it as the call's generation.
 pub(super) fn request_of(id: CallId) -> RequestId {
     RequestId(id.generation.into())
 }
 
-/// Returns whether a record has a revision if its put was executed, and none if its write was not.
+/// Returns whether an audit record is plausible: a successful put has a revision, and a failed call has none.
 fn is_consistent(Record { method, subject, verdict, .. }: &Record) -> bool {
     match verdict {
         Verdict::Ok => subject.revision.is_some() || !matches!(method, Method::Put | Method::Set),
-        // These fail after their write.
+        // A call without a time limit, such as a lock, may fail after its write was executed.
         _ => subject.revision.is_none() || method.is_endless(),
     }
 }

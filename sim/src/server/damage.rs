@@ -1,4 +1,4 @@
-//! Damages the memory of a process, and checks that a process finds only damage that exists, and marks its log.
+//! Corrupts the memory of a server process, and checks that a process reports only corruption that was really injected. Also checks that it writes the end mark of its log in time, which recovery needs to detect a lost end.
 
 use super::{Action, Exit, Server, Turn};
 use crate::violation::Property;
@@ -7,11 +7,12 @@ use mokv::replica::Integrity;
 use mokv::store::Version;
 
 impl Server {
-    /// Flips a bit of a random value, and cancels all calls. Returns false if there is no value.
+    /// Flips a bit of a random value in the store, and cancels all calls. Returns false if the store has no value or is still loading.
     pub(crate) fn flip_bit(&mut self, prng: &mut Prng, now_ms: u64) -> bool {
         if self.service.replica().is_loading() {
             return false;
         }
+
         let store = self.service.tamper().tamper_with_store();
         let Ok(mut view) = store.open_view(None) else { return false };
         let versions = store.next_page(&mut view, usize::MAX).unwrap_or_default().versions;
@@ -20,6 +21,7 @@ impl Server {
         let Some(key) = version.map(Version::key).filter(|key| store.flip_bit(key)) else {
             return false;
         };
+
         self.flipped = store.get(key).cloned();
         for id in self.calls.keys().copied().collect::<Vec<_>>() {
             self.cancel(id, now_ms);
@@ -27,7 +29,7 @@ impl Server {
         true
     }
 
-    /// Writes a key outside of the log. No checksum shows such damage.
+    /// Writes a key directly into the store, bypassing the log. The store then differs from the other members' stores, although all its checksums are valid.
     #[cfg(test)]
     pub(crate) fn diverge(&mut self, key: &'static str) {
         let store = self.service.tamper().tamper_with_store();
@@ -35,18 +37,19 @@ impl Server {
         self.flipped = store.get(key.as_bytes()).cloned();
     }
 
-    /// Returns whether its memory was damaged.
+    /// Returns whether the simulator has corrupted this server's memory.
     pub(crate) fn is_flipped(&self) -> bool {
         self.flipped.is_some()
     }
 
-    /// Returns whether the damaged value was replaced before the server noticed it.
+    /// Returns whether the corrupted value was overwritten or deleted before the server detected the corruption.
     pub(crate) fn has_lost_flip(&self) -> bool {
         let store = self.service.replica().store();
         self.flipped.as_ref().is_some_and(|it| store.get(it.key()) != Some(it))
             && !store.is_damaged()
     }
 
+    /// Exits so that the next start heals. Reports a violation if no corruption was injected.
     pub(super) fn stop_to_heal(&mut self, is_on_disk: bool, turn: &mut Turn<'_>) {
         let is_damaged = if is_on_disk { turn.disk.has_rotted() } else { self.is_flipped() };
         if !is_damaged {
@@ -56,7 +59,7 @@ impl Server {
         turn.actions.push(Action::Exit(Exit::Damaged { is_on_disk }));
     }
 
-    /// Checks that the loss of a segment would show before any of its blocks is acknowledged.
+    /// Records the block that the server is about to acknowledge, and checks that the end mark already names its segment. Otherwise recovery could not detect the loss of that segment.
     pub(super) fn acknowledges(&mut self, turn: &mut Turn<'_>) {
         self.acknowledged = turn.disk.last_durable_block();
         if !turn.disk.is_segment_marked() {
@@ -65,7 +68,7 @@ impl Server {
         }
     }
 
-    /// Checks that a process that stops cleanly has marked all that it has acknowledged.
+    /// Checks that the end mark of a cleanly stopping process covers every block that it has acknowledged.
     pub(super) fn check_last_mark(&self, turn: &mut Turn<'_>) {
         if !turn.disk.is_marked(self.acknowledged) {
             let detail = format!("{} stops without a mark for {:?}", self.id, self.acknowledged);
@@ -73,6 +76,7 @@ impl Server {
         }
     }
 
+    /// Checks that the corruption which a server reports was really injected.
     pub(super) fn check_finding(&self, event: Integrity, turn: &mut Turn<'_>) {
         let is_true = match event {
             Integrity::FileDamaged(_) => turn.disk.has_rotted(),

@@ -1,9 +1,9 @@
-//! Formats events and messages for the trace.
+//! Formats the events of a replica and its peer messages as lines of the simulator's trace.
 
 use mokv::replica::{Event, PeerMessage};
 use mokv::types::Configuration;
 
-/// Formats an event.
+/// Formats an event of the replica for the trace.
 pub(super) fn event_line(event: &Event) -> String {
     match event {
         Event::Alarms { alarms, .. } => format!("has {alarms:?}"),
@@ -56,7 +56,7 @@ pub(super) fn event_line(event: &Event) -> String {
     }
 }
 
-/// Formats a message.
+/// Formats a peer message for the trace.
 pub(super) fn message_line(message: &PeerMessage) -> String {
     match message {
         PeerMessage::Delegate { id, .. } => format!("delegates command {id}"),

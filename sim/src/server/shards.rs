@@ -1,7 +1,6 @@
-//! The workers of a process: real shards, and a channel from each executor to each other one.
+//! The worker executors of a simulated server process: real shards, and a channel from each executor to each other one.
 //!
-//! A channel keeps its order, and has its own delays. So a message overtakes those on other channels, as it does
-//! when the kernel deschedules a thread.
+//! Each channel delivers in order, but has its own random delays. So a message can overtake messages on other channels, as it does when the kernel deschedules a thread.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -12,37 +11,37 @@ use super::{Action, Input, Server, Turn};
 use crate::invariants::Seen;
 use crate::violation::Property;
 
-/// The longest delay of a message on a calm machine, in µs.
+/// The longest delay of a message between executors without faults, in µs: the time to wake a thread.
 const WAKE_US: u64 = 50;
 /// The longest delay of a message for a busy executor, and for a descheduled one, in µs.
 const BUSY_US: u64 = 2_000;
 const DESCHEDULED_US: u64 = 50_000;
 
-/// A sender and a receiver.
+/// The channel between two executors: the numbers of the sender and the receiver.
 pub(crate) type Channel = (usize, usize);
 
-/// The workers, and the messages between all executors.
+/// The worker executors of a process, and the messages in transit between all its executors.
 pub(super) struct Mesh {
     pub(super) layout: Layout,
     workers: BTreeMap<usize, Worker>,
-    /// The messages of each channel that waits for [`Input::Delayed`].
+    /// The queued messages of each delayed channel. [`Input::Delayed`] releases them.
     delayed: BTreeMap<Channel, Vec<Letter>>,
-    /// The messages that arrive in this turn.
+    /// The messages that arrive in the current event-loop iteration.
     due: VecDeque<(Channel, Letter)>,
-    /// The run has no faults, so no executor is slow.
+    /// True if the run has no faults, so that no executor is slow.
     is_calm: bool,
 }
 
 struct Worker {
     shard: Shard,
-    /// The [`Letter::auth_version`] of the last message from the service.
+    /// The [`Letter::auth_version`] of the last message that this worker received from the service.
     auth_version: usize,
 }
 
-/// A message, with what the checks must know of its origin.
+/// A message between executors, with the sender's state that the invariant checks need.
 struct Letter {
     message: Message,
-    /// The version of the users and roles before the turn of the service that caused the message.
+    /// The version of the users and roles before the iteration of the service that caused this message. The resulting responses are checked against the permissions from that version on.
     auth_version: usize,
     /// The hash that the receiver's shard must have after the message.
     shard_hash: Option<StateHash>,
@@ -61,7 +60,7 @@ impl Mesh {
         self.workers.values().all(|worker| worker.shard.is_at_rest())
     }
 
-    /// Ends the delay of a channel.
+    /// Ends the delay of a channel, so that its messages arrive in the current iteration.
     pub(super) fn release(&mut self, channel: Channel) {
         let letters = self.delayed.remove(&channel).expect("the channel is delayed");
         self.due.extend(letters.into_iter().map(|letter| (channel, letter)));
@@ -77,6 +76,8 @@ impl Mesh {
             Message::Events(_) => turn.watch.counts.add(Seen::RelayedEvents),
             _ => {}
         }
+
+        // A message must not overtake the delayed messages of its own channel.
         if let Some(earlier) = self.delayed.get_mut(&channel) {
             return earlier.push(letter);
         }
@@ -98,7 +99,7 @@ impl Mesh {
 }
 
 impl Server {
-    /// Passes an event of a call to the executor of its connection.
+    /// Passes an input of a call to the executor that serves the call's connection.
     pub(super) fn pass(&mut self, id: CallId, input: service::Input, now_ms: u64) {
         match usize::from(id.executor) {
             SERVICE_EXECUTOR => self.service.input(id, input, now_ms),
@@ -106,7 +107,7 @@ impl Server {
         }
     }
 
-    /// Sends a message of the service. The store must not have changed since the service sent gets.
+    /// Sends a message from the service to a worker. For a batch of gets, it attaches the hash that the worker's shard must have, so the store must not have changed since the service produced the message.
     pub(super) fn send_to_worker(&mut self, to: usize, message: Message, turn: &mut Turn<'_>) {
         let store = self.service.replica().store();
         let layout = self.mesh.layout;
@@ -117,7 +118,7 @@ impl Server {
         self.mesh.post((SERVICE_EXECUTOR, to), letter, turn);
     }
 
-    /// Compares the shards with the store, if that is due and all changes have been sent.
+    /// If a comparison is due, sends each worker the hash that its shard must have. Waits until all changes of the store have been sent to the workers, because the hashes would differ before that.
     pub(super) fn compare_shards(&mut self, turn: &mut Turn<'_>) {
         let store = self.service.replica().store();
         let layout = self.mesh.layout;
@@ -137,7 +138,7 @@ impl Server {
         }
     }
 
-    /// Ends the turns of the workers, and delivers the messages that are due. Returns whether the service got any.
+    /// Flushes the workers, and delivers the messages between executors that are due. Returns whether the service received any.
     pub(super) fn exchange(&mut self, turn: &mut Turn<'_>) -> bool {
         self.mesh.workers.values_mut().for_each(|worker| worker.shard.flush());
         self.execute_workers(turn);
@@ -155,7 +156,7 @@ impl Server {
         has_input
     }
 
-    /// Executes the actions with which the workers have answered their connections.
+    /// Executes the pending actions of all workers, such as their responses to clients.
     pub(super) fn execute_workers(&mut self, turn: &mut Turn<'_>) {
         for executor in self.mesh.layout.workers() {
             let auth_version = self.mesh.worker(executor).auth_version;
@@ -184,7 +185,7 @@ impl Server {
         while let Some(action) = self.mesh.worker(executor).shard.poll() {
             match action {
                 ShardAction::Output(id, output) => {
-                    // A permission counts as of the service's decision.
+                    // The service checked the caller's permissions earlier, so the response is checked against the users and roles of that time.
                     let present = turn.watch.auth_version();
                     turn.watch.set_auth_version(auth_version.min(present));
                     self.output(id, output, turn);

@@ -1,4 +1,4 @@
-//! Checks the sums that the quotas of prefixes rely on.
+//! Checks that the store's running total of used bytes for each prefix quota equals the size of the keys under that prefix.
 
 use super::{Server, Turn};
 use crate::model::charge;
@@ -6,8 +6,7 @@ use crate::violation::Property;
 use mokv::store::Scan;
 
 impl Server {
-    /// Compares each sum with a plain count of the store's keys, after each change of the store. The first check of a
-    /// process thus sees what its snapshot has loaded.
+    /// Compares the used bytes of each quota with a full scan of its keys, whenever the store has changed. The first check in a process therefore also covers the totals that were computed while its snapshot was loaded.
     pub(super) fn check_sums(&mut self, turn: &mut Turn<'_>) {
         let replica = self.service.replica();
         let store = replica.store();
@@ -26,7 +25,9 @@ impl Server {
             let mut counted = 0;
             let scanned = store.scan(&mut scan, usize::MAX, |version| {
                 let is_below = version.key().starts_with(prefix);
-                counted += u64::from(is_below) * charge(version.key(), version.value());
+                if is_below {
+                    counted += charge(version.key(), version.value());
+                }
                 is_below
             });
             scanned.expect("the present is readable");

@@ -1,7 +1,6 @@
-//! An administrator, who turns access control on and keeps changing users, roles and permissions.
+//! A simulated administrator, who turns access control on and keeps changing users, roles and permissions.
 //!
-//! The session also logs in with each new password, and with some old ones. All clients share the
-//! tokens, and keep using outdated ones.
+//! The session also logs in with each new password, and with some old ones. All simulated clients share the resulting tokens, and keep using outdated ones.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -20,7 +19,7 @@ use mokv::service::{Error, Request};
 use mokv::store::{ROOT, StoreError};
 
 const ROLES: [&str; 2] = ["one", "two"];
-/// The ranges of permissions. Some touch or overlap, so that only two together cover a request.
+/// The key ranges that permissions are drawn from. Some touch or overlap, so that a request may be covered only by two permissions together.
 const RANGES: [(&str, &str); 8] = [
     ("\0", "\0"),
     ("\0", "l"),
@@ -33,9 +32,9 @@ const RANGES: [(&str, &str); 8] = [
 ];
 /// The longest pause between two steps, in µs.
 const PAUSE_US: u64 = 1_500_000;
-/// The same while users, roles or logins are missing.
+/// The longest pause between two steps while users, roles or logins are still missing, in µs.
 const BUSY_PAUSE_US: u64 = 100_000;
-/// The most open calls.
+/// The most calls that the session has open at once.
 const MAX_CALLS: usize = 2;
 
 #[derive(Debug)]
@@ -54,14 +53,16 @@ impl Session for Admin {
         if world.sessions.phase != Phase::Active || self.calls.len() >= MAX_CALLS {
             return self.prng.below(PAUSE_US);
         }
+
         let rights = world.watch.model().rights();
-        // Passwords cost real time, so none is sent twice at once.
+        // Hashing a password costs real CPU time, so a setup request is sent only while no call is open. Otherwise the same one could be sent twice.
         let due = match self.calls.is_empty() {
             true => self.missing(rights),
             false => None,
         };
         let due = due.or_else(|| self.logins.pop_front().map(Request::Authenticate));
         let is_busy = due.is_some() || rights.enabled_by.is_none();
+
         if let Some(request) = due.or_else(|| (!is_busy).then(|| self.change(rights)).flatten()) {
             let caller = match self.prng.below(8) {
                 0 => world.caller(),
@@ -70,10 +71,11 @@ impl Session for Admin {
             let (host, call) = world.open_as(self.number, caller, request.clone());
             self.calls.insert(call, request);
             if !is_busy && self.prng.below(2) == 0 {
-                // These requests race with the change.
+                // Starts a burst of client requests that race with the change of permissions.
                 world.burst(host);
             }
         }
+
         self.prng.below(if is_busy { BUSY_PAUSE_US } else { PAUSE_US })
     }
 
@@ -89,6 +91,7 @@ impl Session for Admin {
             }
             (Reply::Message(_), _) => return,
         };
+
         match (self.calls.remove(&call), result) {
             (_, Err(Error::Store(StoreError::Auth(_)) | Error::AuthNotEnabled)) => {}
             (Some(Request::Authenticate(login)), Err(_)) => self.logins.push_back(login),
@@ -125,12 +128,13 @@ impl Admin {
         Admin { number, prng, users: &USERS[..users], passwords, logins, calls }
     }
 
-    /// Returns the next step to a cluster with access control, in which each user has a permission.
+    /// Returns the next request that is needed so that access control is enabled and each user has a permission, or `None` if nothing is due.
     fn missing(&mut self, rights: &Rights) -> Option<Request> {
-        // A revocation stays in force for a while.
+        // Half of the time nothing is restored, so that a revoked permission stays revoked for a while.
         if rights.enabled_by.is_some() && self.prng.below(2) == 0 {
             return None;
         }
+
         for role in ROLES {
             match rights.roles.get(role).map(Vec::as_slice) {
                 None => {
@@ -140,6 +144,7 @@ impl Admin {
                 Some(_) => {}
             }
         }
+
         for name in [ROOT].iter().chain(self.users) {
             let Some(user) = rights.users.get(*name) else {
                 let name = (*name).into();
@@ -152,10 +157,11 @@ impl Admin {
                 return Some(grant_role(name, role));
             }
         }
+
         rights.enabled_by.is_none().then_some(Request::AuthEnable(pb::AuthEnableRequest {}))
     }
 
-    /// Draws a change.
+    /// Draws a random change of the users, roles or permissions. Returns `None` if the drawn change has nothing to revoke.
     fn change(&mut self, rights: &Rights) -> Option<Request> {
         let name = pick(self.users, &mut self.prng);
         let role = pick(&ROLES, &mut self.prng);

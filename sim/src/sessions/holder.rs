@@ -1,11 +1,8 @@
-//! A client with one lease at a time. It renews the lease, attaches keys to it, takes a lock with
-//! it, and revokes or abandons it. Each call goes to any member.
+//! A simulated client with one lease at a time. It renews the lease, attaches keys to it, takes a lock with it, and revokes or abandons it. Each call goes to a random member.
 //!
-//! All holders compete for one lock, as a `Lock` or as a `Campaign`. The winner's key must be the
-//! oldest of the queue at the revision of its response, so no two hold the lock at one revision.
+//! All lease holders compete for one lock, with `Lock` or `Campaign`. The winner's key must be the oldest in the lock's queue at the revision of its response, so no two clients hold the lock at one revision.
 //!
-//! Many calls are cancelled: while they join, while they wait, or as the lock is released. A retry
-//! has the same lease, and may overtake the cancellation.
+//! Many lock calls are cancelled: while they join the queue, while they wait, or as the lock is released. A retry uses the same lease, and may overtake the cancellation.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -31,7 +28,7 @@ use mokv::store::StoreError;
 const PAUSE_US: u64 = 1_000_000;
 /// The name of the lock.
 const LOCK: &str = "m";
-/// The most open calls for the lock: a cancelled one, and its retry.
+/// The most open lock calls of one session: a cancelled call, and its retry.
 const MAX_CANDIDATES: usize = 2;
 const LOCKING: [Method; 2] = [Method::Lock, Method::Campaign];
 
@@ -41,9 +38,9 @@ pub(super) struct Holder {
     prng: Prng,
     lease: Option<i64>,
     calls: BTreeMap<RequestId, Pending>,
-    /// The unanswered renewals of its stream.
+    /// The renewals that were sent on the keep-alive stream and have no response yet, oldest first.
     renewals: VecDeque<Sent>,
-    /// The time until its next step, if that repeats a call for the lock.
+    /// The delay until the session's next step, if that step must retry a cancelled lock call.
     retry_us: Option<u64>,
 }
 
@@ -54,7 +51,7 @@ struct Pending {
     sent: Sent,
 }
 
-/// The circumstances of a request.
+/// The session's lease and the state of the model when a request was sent. The response is checked against them.
 #[derive(Clone, Copy, Debug)]
 struct Sent {
     lease: i64,
@@ -73,11 +70,12 @@ impl Session for Holder {
                 let ttl = 1 + self.prng.below(4) as i64;
                 self.open(Request::LeaseGrant(pb::LeaseGrantRequest { ttl, id: 0 }), world);
             }
-            // Only the end of the leases before its own can end the wait.
+            // A session that still waits for the lock keeps its lease alive. It must get the lock because the leases ahead of it expire, not fail because its own does.
             (Phase::Settling, Some(_)) if self.find(&LOCKING).is_some() => self.renew(world),
             (Phase::Closed, _) => self.cancel(&[Method::LeaseKeepAlive], world),
             _ => {}
         }
+
         self.retry_us.unwrap_or_else(|| self.prng.below(PAUSE_US))
     }
 
@@ -96,6 +94,7 @@ impl Session for Holder {
                 }
             }
         };
+
         if let Err(detail) = checked {
             let property =
                 if LOCKING.contains(&method) { Property::Locks } else { Property::Leases };
@@ -150,17 +149,19 @@ impl Holder {
         self.open(request, world);
     }
 
-    /// Asks for the lock. It may plan to cancel the call, and to repeat it.
+    /// Requests the lock. In half of the cases it schedules a cancellation of the call, and sometimes a retry.
     fn lock(&mut self, lease: i64, world: &mut World) {
         if self.calls.values().filter(|it| LOCKING.contains(&it.method)).count() >= MAX_CANDIDATES {
             return;
         }
+
         let name = Bytes::from(LOCK);
         let value = self.prng.below(2).to_string().into();
         let request = match self.prng.below(5) {
             0..3 => Request::Lock(LockRequest { name, lease }),
             _ => Request::Campaign(CampaignRequest { name, lease, value }),
         };
+
         let (host, call) = self.open(request, world);
         world.sessions.candidates.insert(call, host);
         if self.prng.below(2) == 0 {
@@ -169,7 +170,7 @@ impl Holder {
         }
     }
 
-    /// Draws a delay of up to a few commits, in µs.
+    /// Draws a delay of up to a few commit latencies, in µs, so that the delayed action races with a request in flight.
     fn race_us(&mut self, world: &World) -> u64 {
         let most_us = 8 * world.plan.latency_us.1 + 10_000;
         let magnitude = self.prng.below(4);
@@ -198,7 +199,7 @@ impl Holder {
         }
     }
 
-    /// Returns an open call of one of these methods, and its machine.
+    /// Returns the machine and the id of an open call with one of these methods.
     fn find(&self, methods: &[Method]) -> Option<(usize, RequestId)> {
         let found = self.calls.iter().find(|(_, pending)| methods.contains(&pending.method));
         found.map(|(call, pending)| (pending.host, *call))
@@ -266,7 +267,7 @@ impl Holder {
         }
     }
 
-    /// Checks a response that says whether a lease exists.
+    /// Checks a response that reports whether a lease exists. A lease must not be found if it had ended before the request, nor be missing while the model still has it.
     fn learns(&mut self, sent: Sent, exists: bool, world: &World) -> Result<(), String> {
         let lease = sent.lease;
         self.lease.take_if(|own| *own == lease && !exists);
@@ -280,14 +281,14 @@ impl Holder {
     }
 }
 
-/// Notes an acknowledged grant or renewal.
+/// Records an acknowledged grant or renewal. The invariant checker then requires the lease to live for its TTL from the time of the request.
 fn promise(sent: Sent, ttl_s: i64, world: &mut World) {
     world.tally.renewals += 1;
     let ttl_us = shortest_us(ttl_s.cast_unsigned() * 1_000, world.plan.has(Fault::Drift));
     world.watch.promises(sent.lease, sent.at_us + ttl_us);
 }
 
-/// Checks a response that grants the lock.
+/// Checks a response that grants the lock: the key must belong to the caller's lease, and be the oldest in the queue at the response's revision.
 fn holds(
     key: &Bytes,
     header: Option<ResponseHeader>,
@@ -298,13 +299,14 @@ fn holds(
     let at = header.unwrap_or_default().revision;
     let queue = world.watch.model().within(LOCK.as_bytes(), format!("{LOCK}0").as_bytes(), at);
     let first = queue.iter().min_by_key(|it| it.create_revision).map(|it| &it.key);
+
     if first == Some(key) && *key == lock_key(LOCK.as_bytes(), sent.lease) && at >= sent.revision {
         return Ok(());
     }
     Err(format!("{key:?} gets the lock at revision {at}, where {first:?} holds it"))
 }
 
-/// Checks that the key of a candidate was deleted during its call.
+/// Checks a "session expired" error of a lock call: the caller's key in the lock's queue must have been deleted during the call.
 fn lost_key(sent: Sent, model: &Model) -> Result<(), String> {
     let key = lock_key(LOCK.as_bytes(), sent.lease);
     let filters = vec![pb::watch_create_request::FilterType::Noput.into()];

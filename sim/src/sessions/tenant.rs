@@ -1,7 +1,6 @@
-//! A team that keeps its prefix about full, and an operator who keeps changing the quotas.
+//! A simulated tenant that keeps its key prefix close to its quota, and that also keeps changing the quotas.
 //!
-//! The quotas also cover the keys of transactions, whose results the history compares with the model. The plain puts of
-//! the history need to succeed, so their quotas are ample.
+//! The quotas also cover the keys that transactions write (`t`), whose results are compared with the model. The plain puts of the linearizability history (`k`) must succeed, so their quotas are too large to be reached.
 
 use std::collections::BTreeMap;
 
@@ -17,15 +16,15 @@ use mokv::proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
 use mokv::proto::mokv::v1::{DeleteQuotaRequest, SetQuotaRequest};
 use mokv::service::{Error, Request};
 
-/// The prefixes, and the most keys that fit their quotas.
+/// The prefixes that get quotas, each with the most keys that fit into its quota.
 const PREFIXES: [(&str, u64); 6] =
     [("q", 8), ("q1", 3), ("t", 16), ("t1", 3), ("k", AMPLE), ("k1", AMPLE)];
 const AMPLE: u64 = 1 << 30;
-/// The number of the team's keys: `q0`, `q1` and so on.
+/// The number of the tenant's keys: `q0`, `q1` and so on.
 const KEYS: u64 = 12;
 /// The longest pause between two steps, in µs.
 const PAUSE_US: u64 = 300_000;
-/// The most open calls. They go to any members, and race for the same room.
+/// The most calls that are open at once. They go to random members, and race for the same free space in a quota.
 const MAX_CALLS: usize = 4;
 
 #[derive(Debug)]
@@ -33,7 +32,7 @@ pub(super) struct Tenant {
     number: usize,
     prng: Prng,
     puts: u64,
-    /// The open calls, each with the value that it puts.
+    /// The open calls. Each put has its value, which is unique and identifies it in the model.
     calls: BTreeMap<RequestId, Option<Bytes>>,
 }
 

@@ -1,8 +1,6 @@
-//! A client with a few watches on one stream. When the stream ends, it resumes them on any member.
+//! A simulated client with a few watches on one stream. When the stream ends, the client resumes them on a random member.
 //!
-//! Each watch has the next revision that it needs. A response must have exactly the model's events
-//! from there up to its last revision. So events are ordered, complete, unique and in whole
-//! revisions, and a progress notification is a response without any.
+//! Each watch tracks the next revision that it needs. A response must have exactly the model's events from that revision up to the response's last revision. This checks that events are ordered, complete, unique and delivered in whole revisions. A progress notification is checked as a response without events.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,27 +23,26 @@ use mokv::service::Request;
 const MAX_WATCHES: usize = 4;
 /// The longest pause between two steps, in µs.
 const PAUSE_US: u64 = 2_000_000;
-/// The start of the reason with which access control cancels a watch.
+/// The prefix of the `cancel_reason` with which a server cancels a watch for lack of permission.
 const REFUSAL: &str = "rpc error";
 
 #[derive(Debug)]
 pub(super) struct Watcher {
     number: usize,
     prng: Prng,
-    /// The machine and the call.
+    /// The machine and the call of the open watch stream.
     stream: Option<(usize, RequestId)>,
     watches: BTreeMap<i64, Watched>,
-    /// The watches that have ended as compacted while their cancellation was on its way. It still needs a response.
+    /// The watches that the server ended as compacted while the client's cancel request was in flight. That request must still get a response.
     cancelling: BTreeSet<i64>,
     last_id: i64,
 }
 
 #[derive(Debug)]
 struct Watched {
-    /// Its start revision is the next one that the watch needs.
+    /// The request that creates this watch. Its `start_revision` is advanced to the next revision that the watch needs.
     request: WatchCreateRequest,
-    /// The compacted revision when this stream confirmed the watch. Events up to it may lack their
-    /// previous values.
+    /// The model's compacted revision when the current stream confirmed the watch, or `None` until then. Events up to that revision may lack their previous values.
     created: Option<i64>,
     is_cancelled: bool,
 }
@@ -65,6 +62,7 @@ impl Session for Watcher {
             }
             _ => {}
         }
+
         if world.sessions.phase == Phase::Active && self.prng.below(3) == 0 {
             self.send(RequestUnion::ProgressRequest(WatchProgressRequest {}), world);
         }
@@ -145,7 +143,7 @@ impl Watcher {
         world.tell(host, Input::Continue(call, Some(Box::new(message))));
     }
 
-    /// Gives up a watch that access control has refused or ended. A new stream has another user.
+    /// Drops a watch that access control has rejected or cancelled. Sometimes it also closes the stream, so that the next stream can have another user. Fails if the run has no access control.
     fn is_refused(&mut self, response: &WatchResponse, world: &mut World) -> Result<(), String> {
         let is_meant = |id: &i64, watched: &Watched| match watched.created {
             None => response.created,
@@ -164,10 +162,12 @@ impl Watcher {
         let WatchResponse { watch_id, created, canceled, compact_revision, ref events, .. } =
             *response;
         let at = response.header.unwrap_or_default().revision;
+
         world.say(|| {
             format!("session {}, watch {watch_id} at {at}: {}", self.number, outline(events))
         });
         world.tally.watched += events.len() as u64;
+
         let model = world.watch.model();
         if at > model.revision() {
             return Err(format!("watch {watch_id} reports revision {at}, which does not exist"));
@@ -175,6 +175,8 @@ impl Watcher {
         if response.cancel_reason.starts_with(REFUSAL) {
             return self.is_refused(response, world);
         }
+
+        // A response with the id -1 reports the progress of all watches on the stream.
         if watch_id == -1 && !canceled {
             let mut confirmed = self.watches.values_mut().filter(|it| it.created.is_some());
             return confirmed.try_for_each(|watched| watched.advance(&[], at, model));
@@ -182,6 +184,7 @@ impl Watcher {
         if canceled && compact_revision == 0 && self.cancelling.remove(&watch_id) {
             return Ok(());
         }
+
         let watched = self.watches.get_mut(&watch_id).filter(|it| it.created.is_none() == created);
         let watched = watched.ok_or_else(|| format!("no watch expects {response:?}"))?;
         if created {
@@ -206,7 +209,7 @@ impl Watcher {
 }
 
 impl Watched {
-    /// Checks that `events` are all events up to revision `last`.
+    /// Checks that `events` are exactly the model's events for this watch up to revision `last`, and advances the watch past that revision.
     fn advance(&mut self, events: &[Event], last: i64, model: &Model) -> Result<(), String> {
         let WatchCreateRequest { watch_id, start_revision: next, .. } = self.request;
         if last + 1 < next {
@@ -214,12 +217,14 @@ impl Watched {
                 "watch {watch_id} needs revision {next}, and is set back to {last}"
             ));
         }
+
         let mut expected = model.events(&self.request, last);
         for (expected, event) in expected.iter_mut().zip(events) {
             expected
                 .prev_kv
                 .take_if(|_| event.prev_kv.is_none() && Some(revision_of(event)) <= self.created);
         }
+
         if events != expected {
             let got = outline(events);
             let expected = outline(&expected);
@@ -227,11 +232,12 @@ impl Watched {
                 "watch {watch_id} gets {got} for revisions {next} to {last}, not {expected}"
             ));
         }
+
         self.request.start_revision = last + 1;
         Ok(())
     }
 
-    /// Checks that the watch needs history from before revision `first`, and that this may be gone.
+    /// Checks a cancellation because of compaction: the watch must need history from before revision `first`, and that history must have been compacted.
     fn is_compacted(&self, first: i64, model: &Model) -> Result<(), String> {
         let WatchCreateRequest { watch_id, start_revision: next, prev_kv, .. } = self.request;
         if next - i64::from(prev_kv) < first && first <= model.first_sure_event() {
@@ -248,7 +254,7 @@ fn revision_of(event: &Event) -> i64 {
     event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
 }
 
-/// Formats events as their keys and revisions, each with the revision that it replaced.
+/// Formats events as their keys and revisions, each with the revision of the version that it replaced.
 fn outline(events: &[Event]) -> String {
     let one = |event: &Event| {
         let key = event.kv.clone().unwrap_or_default().key;

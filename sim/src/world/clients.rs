@@ -1,4 +1,4 @@
-//! Transfers requests to processes, and answers to clients.
+//! Carries the requests of the workload's clients to server processes, and the responses back.
 
 use super::{Event, World};
 use crate::history::{Call, Key, OperationId, Return};
@@ -8,11 +8,11 @@ use crate::server::Input;
 use crate::workload::{RequestId, Sent, Step};
 use mokv::service::{Error, Request};
 
-/// The number of addresses of the clients. Those with one address share their budgets.
+/// The number of different client IP addresses. Clients with the same address share their budgets in a server.
 const ADDRESSES: u64 = 3;
-/// The most gets that a client sends at once.
+/// The limit for the extra gets that are sent together with a client's get, on the same connection.
 const BURST_GETS: u64 = 8;
-/// The most writes of other clients that join one on its connection.
+/// The most requests of other clients that are sent together with a write, on the same connection.
 const BURST_WRITES: u64 = 8;
 
 impl World {
@@ -23,7 +23,7 @@ impl World {
         }
     }
 
-    /// Sends a request of an idle client to a machine.
+    /// Sends `call` from an idle client to a machine, and returns its operation in the history.
     pub(crate) fn ask(&mut self, client: usize, call: Call, host: usize) -> OperationId {
         let sent = self.workload.send(client, call, host, self.now_us);
         let operation = self.workload.operation(sent.request).expect("it was just sent");
@@ -42,16 +42,16 @@ impl World {
 
     pub(super) fn answered(&mut self, request: RequestId, answer: Return) {
         self.trace.note(request.0);
-        // A call outside of the history gets an answer only if its connection fails.
+        // A session's call gets this event only if its server was down, died or rejected the call. For the session, that ends the call with an unknown outcome.
         self.replied(request, Reply::End(Err(Error::OutcomeUnknown)));
         if let Some(client) = self.workload.answered(request, answer, self.now_us) {
-            // A client must call later than it was answered.
+            // A client's next call must begin strictly after this response, or the two would overlap in the history.
             let (at_us, step) = self.workload.plan(client, self.now_us + 1);
             self.queue.push(at_us, Event::Client(step));
         }
     }
 
-    /// Sends a request. If it `varies`, its client is any user, and may read slowly or cancel it.
+    /// Sends a request to its machine. If `varies` is true, the call gets a random credential, read speed and deadline, and may be sent together with more calls on the same connection.
     fn post(&mut self, sent: Sent, varies: bool) {
         let Sent { request, call, value_bytes, host } = sent;
         self.tally.requests += 1;
@@ -78,8 +78,7 @@ impl World {
         }
     }
 
-    /// Draws a further get of the same connection, so that workers have batches. Its answer is compared with
-    /// the model, and is not in the history. Some have another consistency.
+    /// Draws another get on the same connection as `get`, so that workers see batches of gets. Its response is compared with the model, but is not in the history. Some of these gets have the other consistency level.
     fn get_beside(&mut self, get: &Rpc) -> (RequestId, Rpc) {
         let id = self.workload.request();
         let is_stale =
@@ -90,7 +89,7 @@ impl World {
         (id, self.call_beside(get, request, call))
     }
 
-    /// Draws a call of another client on the same connection, so that workers have groups of writes.
+    /// Draws a call of another client on the same connection as `write`, so that workers see groups of writes.
     fn write_beside(&mut self, first: &Sent, write: &Rpc) -> Option<(RequestId, Rpc)> {
         let (at_us, step, sent) = self.workload.write_beside(first, self.now_us)?;
         self.queue.push(at_us, Event::Client(step));
@@ -100,7 +99,7 @@ impl World {
         Some((sent.request, self.call_beside(write, request, sent.call)))
     }
 
-    /// Returns a call on the connection of `other`. Some have another caller or deadline.
+    /// Returns a call on the connection of `other`. It mostly has the same credential and deadline, and sometimes other ones.
     fn call_beside(&mut self, other: &Rpc, request: Request, call: Call) -> Rpc {
         let rpc = Rpc { request, recorded: Some(call), ..other.clone() };
         match self.prng.below(8) {
@@ -114,7 +113,7 @@ impl World {
         Requests::new(self.plan.seed, number, self.watch.model(), value_bytes)
     }
 
-    /// Rejects an input of a process that does not run. Clients learn that nothing was done.
+    /// Drops an input for a machine whose server is not running. If the input opens a call, the client is notified that the call was not executed.
     pub(super) fn refuse(&mut self, host: usize, input: Input) {
         let Input::Open(request, _) = input else { return };
         self.hosts[host].asked.remove(&request);

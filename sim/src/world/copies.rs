@@ -1,7 +1,6 @@
-//! Runs copies of directories on further machines, beside their originals.
+//! Runs copies of data directories on extra machines, beside their originals.
 //!
-//! A copy has the ids of its original, and a history of its own from then on. So the copies have a second
-//! watch, which is sound for as long as no link connects the two sides.
+//! A copy has the node id and cluster id of its original, but its own history from then on. So the copies are checked by a second invariant checker, which is valid as long as no link connects a copy with an original.
 
 use super::{Event, World};
 use crate::disk::DiskPlan;
@@ -9,7 +8,7 @@ use crate::invariants::Seen;
 use crate::violation::Property;
 
 impl World {
-    /// Copies the directories of machines that may run to new ones, and returns those. They are down.
+    /// Copies the data directories of `originals`, which may be running, to new machines. Returns the ids of the new machines, which are down.
     pub(crate) fn clone_hosts(&mut self, originals: &[usize]) -> Vec<usize> {
         assert!(
             self.watch_of_copies.replace(self.watch.clone().into()).is_none(),
@@ -31,7 +30,7 @@ impl World {
         originals.iter().map(clone).collect()
     }
 
-    /// Checks a link that a machine wants.
+    /// Reports a violation if a machine dials across the boundary between the copies and the originals.
     pub(super) fn check_link(&mut self, from: usize, to: usize) {
         if self.hosts[from].copy_of.is_some() != self.hosts[to].copy_of.is_some() {
             let detail = format!("n{} dials n{}, and only one of them is a copy", from + 1, to + 1);
@@ -50,6 +49,7 @@ impl World {
         )
     }
 
+    /// Handles an event of a copy, with the copies' invariant checker swapped in.
     pub(super) fn happen_to_copy(&mut self, event: Event) {
         let mut watch = self.watch_of_copies.take().expect("the copies have a watch");
         std::mem::swap(&mut self.watch, &mut watch);

@@ -1,4 +1,4 @@
-//! Damages running servers, and tracks the damage that they have yet to find.
+//! Corrupts the disks and the memory of servers, and tracks the corruption that they have yet to detect.
 
 use super::World;
 use crate::disk::{Answer, Lie};
@@ -18,8 +18,7 @@ impl World {
         self.hosts[at].lied = Some(told.answer);
     }
 
-    /// Flips a bit in the store of a running server. Its answers may be wrong from now on, so it gets
-    /// no more calls. Returns false if it has no value.
+    /// Flips a bit of a value in the store of a running server. Its responses may be wrong from now on, so it gets no more calls. Returns false if no server runs or it has no value.
     pub(crate) fn flip_memory(&mut self, at: usize) -> bool {
         let host = &mut self.hosts[at];
         let Process::Running(server) = &mut host.process else { return false };
@@ -33,7 +32,7 @@ impl World {
         true
     }
 
-    /// Flips a bit in a file of a running server. Returns false while its disk is busy.
+    /// Flips a bit in a file of a running server. Returns false if no bit was flipped, for example because the disk is busy.
     pub(crate) fn rot_in_use(&mut self, at: usize) -> bool {
         let host = &mut self.hosts[at];
         let Some(told) = host.server().map(drop).and_then(|()| host.disk.rot_in_use()) else {
@@ -45,8 +44,7 @@ impl World {
         true
     }
 
-    /// Notes the servers that have repaired their files. Restarts those whose flipped value was
-    /// overwritten before any check, so that they get calls again.
+    /// Clears the outstanding corruption of each server that has repaired its files. Restarts a server whose corrupted value was overwritten before any check could detect it, so that it gets calls again.
     pub(crate) fn note_repaired(&mut self) {
         for at in 0..self.hosts.len() {
             let host = &mut self.hosts[at];

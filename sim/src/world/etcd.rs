@@ -1,12 +1,11 @@
-//! Models the etcd from which a cluster moves in place: the files of its members, and what a majority commits.
+//! A model of the etcd cluster that is migrated in place: the files of its members, and the entries that a majority commits.
 //!
 //! ```text
 //!   entry    0        1        2                  3        4
 //!            writes   freeze   thaw, and writes   freeze   ...
 //! ```
 //!
-//! The data after each even entry is a backup of an earlier cluster of the run. etcd answers no server of
-//! mökv, so a machine that runs it counts as down.
+//! The data after each even entry is a backup of an earlier cluster of the run. etcd does not respond to servers of mökv, so a machine that runs etcd counts as down.
 
 use std::collections::BTreeSet;
 
@@ -15,21 +14,21 @@ use crate::disk::Saved;
 use crate::violation::{Property, Violation};
 use mokv::replica::startup::GUARD;
 
-/// A cluster of etcd on all machines.
+/// A simulated etcd cluster with one member on each machine.
 #[derive(Debug)]
 pub(crate) struct Etcd {
-    /// The machines that run it.
+    /// The machines that currently run etcd.
     pub(crate) running: BTreeSet<usize>,
-    /// At some time, no majority has run it.
+    /// True if, at some time, etcd ran on less than a majority of the machines.
     pub(crate) had_no_majority: bool,
-    /// The last committed entry.
+    /// The number of the last committed entry. Odd entries freeze etcd, and even entries thaw it.
     committed: u8,
-    /// The data after each even entry.
+    /// The data of etcd after each even entry, oldest first.
     states: Vec<Restore>,
 }
 
 impl Etcd {
-    /// Replaces all servers by members of etcd with this data.
+    /// Replaces the servers on all machines by members of etcd that hold `data`.
     pub(crate) fn new(world: &mut World, data: Backup) -> Etcd {
         let all = Vec::from_iter(0..world.hosts.len());
         let states = vec![world.order_restore(data, &all)];
@@ -48,26 +47,26 @@ impl Etcd {
         etcd
     }
 
-    /// Returns the genesis of a cluster that has all writes of this etcd.
+    /// Returns the number that identifies a cluster created from the latest data of this etcd, with all its writes.
     pub(crate) fn genesis(&self) -> usize {
         self.states[self.states.len() - 1].genesis
     }
 
-    /// Runs `mokv migrate freeze`, which reaches these members.
+    /// Simulates `mokv migrate freeze`. Only the members in `quorum` get the alarm that freezes etcd.
     pub(crate) fn freeze(&mut self, world: &mut World, quorum: &[usize]) {
         world.say(|| format!("etcd is frozen on the machines {quorum:?}"));
         self.commit(world, quorum);
         quorum.iter().for_each(|at| self.store(world, *at));
     }
 
-    /// Lifts the alarm, and acknowledges the writes that lead to `data`. Only the logs of `quorum` have that.
+    /// Lifts the freeze alarm, and acknowledges the writes that lead to `data`. Only the logs of the members in `quorum` get that entry.
     pub(crate) fn thaw(&mut self, world: &mut World, quorum: &[usize], data: Backup) {
         world.say(|| format!("etcd is thawed on the machines {quorum:?}"));
         self.commit(world, quorum);
         self.states.push(world.order_restore(data, &Vec::from_iter(0..world.hosts.len())));
     }
 
-    /// Lets a member catch up, and commit its database.
+    /// Lets an etcd member catch up with the last committed entry, and write it to its database.
     pub(crate) fn store(&self, world: &mut World, at: usize) {
         let saved = world.listed_for(at, &self.states[self.states.len() - 1]);
         let origin = saved.origin ^ u64::from(self.committed);
@@ -78,7 +77,7 @@ impl Etcd {
         host.restore = Some(self.genesis());
     }
 
-    /// Stops the server of a machine, and starts etcd there. Returns false if etcd refuses the directory.
+    /// Stops the server of a machine, and starts etcd there. Returns false if etcd would fail to start, because mökv has put its guard file into the directory.
     pub(crate) fn start(&mut self, world: &mut World, at: usize) -> bool {
         world.say(|| format!("n{} has the program of etcd again", at + 1));
         world.kept_down.insert(at);
@@ -92,7 +91,7 @@ impl Etcd {
         starts
     }
 
-    /// Checks that no cluster of mökv has committed an entry on top of outdated data.
+    /// Checks that no cluster of mökv has committed an entry on top of an outdated state of etcd.
     pub(crate) fn check(&self, world: &mut World) -> Result<(), Violation> {
         let outdated = self.states[0].genesis..=world.watch.newest_genesis();
         if outdated.filter(|it| *it != self.genesis()).any(|it| world.watch.follow(it)) {

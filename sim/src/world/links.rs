@@ -1,4 +1,4 @@
-//! Connections between processes: links, push-pulls, datagrams and name resolution.
+//! Simulates the communication between server processes: peer links, gossip's push-pulls and datagrams, and name resolution.
 
 use std::collections::BTreeSet;
 
@@ -11,48 +11,48 @@ use crate::server::{Input, Kind, Origin};
 use mokv::replica::{self, Seeds};
 use mokv::types::{ForeignDial, NodeId, StateRequest, Successor};
 
-/// The first process of a machine.
+/// The id of the first process that runs on a machine.
 const FIRST_LIFE: u32 = 1;
 /// The number of seeds in runs where only some machines are seeds.
 const FEW_SEEDS: usize = 2;
-/// The least and the greatest delay before a failed or broken link is tried again, in µs.
+/// The shortest and the longest delay before a failed dial is tried again, in µs.
 const REDIAL_US: (u64, u64) = (20_000, 400_000);
 /// The longest time until a process notices a dead connection, in µs.
 const NOTICE_US: u64 = 2_000_000;
-/// The time for which a link must be busy before urgent messages overtake, in µs.
+/// Urgent messages take the second connection of a link, and overtake the others, once the first has a backlog longer than this, in µs.
 const BUSY_US: u64 = 100_000;
-/// The interval at which a process learns that a message is still arriving, in µs.
+/// The interval at which a receiver is notified that a large message is still arriving, in µs.
 const RECEIVING_US: u64 = 50_000;
-/// The time after which a connection without any bytes is closed, in µs.
+/// The time after which a connection that carries no bytes is closed, in µs.
 const SILENT_US: u64 = 5_000_000;
 /// The timeout of a push-pull, in µs.
 const PUSH_PULL_TIMEOUT_US: u64 = 2_000_000;
 
-/// A one-way connection that its host maintains for as long as the replica requests it.
+/// A one-way connection to a peer. Its machine keeps redialing it for as long as the replica has that peer.
 #[derive(Debug)]
 pub(super) struct Link {
     /// `name:port` of the peer.
     target: String,
     state: State,
-    /// The number of attempts. Events of earlier ones are ignored.
+    /// The number of the current connection attempt. Events of earlier attempts are ignored.
     dial: u32,
-    /// The time at which the peer gets the hello of the last attempt.
+    /// The time at which the peer receives the handshake of the latest attempt.
     hello_us: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
 enum State {
     Dialing,
-    /// Connected to this process. No message may arrive before the previous one, at `last_us`.
+    /// Connected to the process `to`. The previous message arrives at `last_us`, and the next one must not arrive before it.
     Up {
         to: Origin,
         last_us: u64,
     },
-    /// Connected, but no message passes a large one that the path drops. Urgent ones take the second connection.
+    /// Connected, but the path has dropped a large message, which blocks all later ones. Urgent messages still pass on the second connection.
     Stuck {
         to: Origin,
     },
-    /// Broken, which the process has not noticed yet.
+    /// The connection is broken, but the dialing process has not noticed that yet.
     Broken,
 }
 
@@ -68,6 +68,7 @@ impl World {
         let link = Link { target, state: State::Dialing, dial, hello_us: 0 };
         let was_up = self.links.insert((host, peer), link).is_some_and(|link| link.is_up());
         let life = self.hosts[host].life;
+
         if was_up {
             self.plan_event(
                 0,
@@ -101,9 +102,11 @@ impl World {
                 let link = self.links.get_mut(&(host, peer)).expect("it was there");
                 link.hello_us = self.now_us + round_trip_us;
                 link.state = State::Up { to, last_us: link.hello_us };
+
                 self.plan_event(round_trip_us, Event::Hello { host, peer });
                 let input = Input::Replica(replica::Input::LinkUp(peer));
                 self.plan_event(round_trip_us, Event::Arrive { host, life: Some(life), input });
+
                 let from = self.hosts[host].identity.expect("a process that dials has an identity");
                 let format = self.hosts[host].latest_format;
                 let input = Input::Replica(replica::Input::PeerLinked(from, format));
@@ -122,7 +125,7 @@ impl World {
         }
     }
 
-    /// Closes the link that a hello replaces, as `rpc::peer::acceptor` does. That of an ended process may come last.
+    /// Handles the arrival of a handshake. An acceptor closes a peer's existing link when a new handshake of that peer arrives (`rpc::peer::acceptor`). So a late handshake from an ended process closes the link of its successor.
     pub(super) fn hello_arrives(&mut self, host: usize, peer: NodeId) {
         if let Some(&Link { state: State::Up { to, .. }, hello_us, .. }) =
             self.links.get(&(host, peer))
@@ -136,8 +139,7 @@ impl World {
         }
     }
 
-    /// Tells `host` if its dial is refused: by a machine without a process or, in some runs, by the
-    /// firewall of a partition.
+    /// Reports "connection refused" to `host` if no server runs on the dialed machine. In some runs, a partition also acts as a firewall that refuses connections.
     fn tell_refused(&mut self, host: usize, peer: NodeId) {
         let Some(to) = self.host_named(&self.links[&(host, peer)].target) else { return };
         let is_refused = match self.network.connects((host, to)) {
@@ -152,17 +154,18 @@ impl World {
         }
     }
 
-    /// Tells `host` if a running server refuses its dial, and tells that server of a dial from another
-    /// cluster. A forced cluster answers that it has replaced its predecessor.
+    /// Reports to `host` that a running server has rejected its handshake. If the two belong to different clusters, that server is notified of the dial. If its cluster was forced from the dialer's, the response fences the dialer.
     fn tell_answer(&mut self, host: usize, peer: NodeId) {
         let Some(to) = self.host_named(&self.links[&(host, peer)].target) else { return };
         let (Some(dialer), Some(acceptor)) = (self.hosts[host].server(), self.hosts[to].server())
         else {
             return;
         };
+
         if !self.network.connects((host, to)) || self.hosts[to].stalled_until_us > self.now_us {
             return;
         }
+
         let mut answer = replica::Input::DialFailed(peer);
         let mut foreign = None;
         if let Some(cluster) = dialer.cluster().filter(|it| Some(*it) != acceptor.cluster()) {
@@ -175,6 +178,7 @@ impl World {
             }
             foreign = Some((to, replica::Input::ForeignDial(dial)));
         }
+
         let after_us = self.network.round_trip_us((host, to));
         for (host, input) in foreign.into_iter().chain([(host, answer)]) {
             let life = Some(self.hosts[host].life);
@@ -183,7 +187,7 @@ impl World {
         }
     }
 
-    /// Tells `peer`, if it has no cluster, that the cluster of `host` tried to connect to it.
+    /// Notifies `peer`, if it has no cluster yet, that the cluster of `host` tried to connect to it.
     fn tell_named(&mut self, host: usize, peer: NodeId) {
         let Some(to) = self.host_named(&self.links[&(host, peer)].target) else { return };
         let server = self.hosts[to].server();
@@ -197,7 +201,7 @@ impl World {
         }
     }
 
-    /// Returns the process that accepts a link from `host` to `peer`: reachable, same cluster.
+    /// Returns the process that would accept a link from `host` to `peer`. It must be reachable, not paused, have the id `peer`, and be in the same cluster.
     fn accepts(&self, host: usize, peer: NodeId, target: &str) -> Option<Origin> {
         let to = self.host_named(target)?;
         let server = self.hosts[to].server()?;
@@ -234,6 +238,7 @@ impl World {
             State::Stuck { to } if kind == Kind::Urgent => (to, u64::MAX),
             State::Dialing | State::Stuck { .. } | State::Broken => return,
         };
+
         self.trace.note_bytes(&bytes);
         if self.network.breaks_frame()
             || !self.network.is_open((host, to.host))
@@ -242,6 +247,7 @@ impl World {
             let after_us = self.prng.below(NOTICE_US);
             return self.break_link(host, peer, after_us);
         }
+
         let path = (host, to.host);
         if self.network.drops(path, bytes.len()) {
             self.watch.counts.add(Seen::DroppedLarge);
@@ -249,6 +255,7 @@ impl World {
             self.links.entry((host, peer)).and_modify(|link| link.state = State::Stuck { to });
             return;
         }
+
         let transmit_us = self.network.transmit_us(path, bytes.len());
         let deliveries = match kind {
             Kind::Ordered => vec![self.network.message(bytes)],
@@ -256,6 +263,7 @@ impl World {
                 self.network.consensus_message(bytes)
             }
         };
+
         let from = self.hosts[host].server().map(|server| server.id);
         let from = from.expect("only a running process sends");
         for delivery in deliveries {
@@ -273,12 +281,13 @@ impl World {
                 let link = self.links.get_mut(&(host, peer)).expect("it is up");
                 link.state = State::Up { to, last_us: at_us };
             }
+
             let input = Input::Replica(replica::Input::Message(from, delivery.bytes));
             self.queue.push(at_us, Event::Arrive { host: to.host, life: Some(to.life), input });
         }
     }
 
-    /// Breaks a link. Its host notices this after a delay.
+    /// Breaks a link. The dialing process notices that after `after_us`.
     pub(crate) fn break_link(&mut self, host: usize, peer: NodeId, after_us: u64) {
         let life = self.hosts[host].life;
         let link = self.links.get_mut(&(host, peer)).expect("only a link breaks");
@@ -287,19 +296,19 @@ impl World {
         self.plan_event(after_us, Event::LinkEnds { host, life, peer, dial });
     }
 
-    /// Removes the links of a process that ended, and breaks the links to it. Its machine may close
-    /// them, or have gone silent.
+    /// Removes the links of a process that has ended, and breaks the links to it. Its peers notice that either at once, as if its kernel had closed the connections, or only after a delay, as if the machine had gone silent.
     pub(super) fn forget_links(&mut self, host: usize) {
         let ended = self.links.extract_if(.., |(from, _), _| *from == host);
         let last_us = |(_, link): (_, Link)| match link.state {
             State::Up { last_us, .. } => last_us,
             State::Dialing | State::Stuck { .. } | State::Broken => 0,
         };
-        // A connection ends after its last message.
+        // Peers see the connections close only after the last message in flight has arrived.
         let sent_us = ended.map(last_us).max().unwrap_or(0).saturating_sub(self.now_us);
         let to_it = |link: &Link| matches!(link.state, State::Up { to, .. } | State::Stuck { to } if to.host == host);
         let broken: Vec<(usize, NodeId)> =
             self.links.iter().filter(|(_, link)| to_it(link)).map(|(key, _)| *key).collect();
+
         let closes = self.sessions.phase != Phase::Active || self.prng.below(2) == 0;
         for (from, peer) in broken {
             let closed_us = sent_us + self.network.round_trip_us((host, from)) / 2;
@@ -330,14 +339,16 @@ impl World {
             let Host { process, announcement, .. } = &self.hosts[*at];
             matches!(process, Process::Running(_) | Process::Asking(_)) || announcement.is_some()
         };
+
         match reached.filter(listens) {
+            // A server of another cluster rejects gossip, and responds only to requests for its state.
             Some(to) if is_foreign && !StateRequest::is_in(&bytes) => {
                 let after_us = 2 * self.network.round_trip_us((host, to));
                 let input = Input::Replica(replica::Input::PushPullReply(addr, None));
                 self.plan_event(after_us, Event::Arrive { host, life: Some(origin.life), input });
             }
             Some(to) => {
-                // The connection and the handshake take two round trips.
+                // The connection and the handshake take two round trips before the request travels, which makes five one-way trips.
                 let after_us = self.network.delay_us() + 5 * self.network.distance_us((host, to));
                 let input = Input::PushPull { from, origin, bytes };
                 self.plan_event(after_us, Event::Arrive { host: to, life: None, input });
@@ -364,12 +375,12 @@ impl World {
         self.plan_event(after_us, Event::Arrive { host: to.host, life: Some(to.life), input });
     }
 
-    /// Resolves the seeds: all machines. In half of the runs, the first process of each machine
-    /// gets only two. Later processes need more, because these two may have lost their volumes.
+    /// Resolves the seeds of a machine, which are normally all machines, and the addresses in `members`. In half of the runs, the first process of each machine gets only two seeds. Later processes need more, because those two machines may have lost their volumes.
     pub(super) fn resolve(&mut self, host: usize, members: &[String]) {
         let is_first_life = self.hosts[host].life == FIRST_LIFE;
         let knows_few = self.plan.seed % 2 == 1 && is_first_life && !self.plan.is_managed();
         let seeds = if knows_few { FEW_SEEDS } else { usize::MAX };
+
         let is_seed = |seed: &&Host| {
             self.hosts[host].seeded.as_ref().is_none_or(|seeds| seeds.contains(&seed.number))
         };
@@ -380,10 +391,12 @@ impl World {
         let names = members.iter().chain(&self.hosts[host].seeds);
         let named = names.filter_map(|name| self.host_named(name));
         addrs.extend(named.map(|member| self.hosts[member].addr()));
-        // A server finds itself among its seeds only if they have another name for it.
+
+        // A server removes its own address from its seeds only if it recognizes that address. If its name resolves to a loopback address, it contacts itself as a seed.
         if self.hosts[host].sees_own_address {
             addrs.remove(&self.hosts[host].addr());
         }
+
         let resolved = addrs.iter().map(|addr| vec![addr.to_string()]).collect();
         let input = Input::Replica(replica::Input::Seeds(
             match self.now_us < self.hosts[host].unresolved_until_us {
@@ -396,7 +409,7 @@ impl World {
         self.plan_event(after_us, Event::Arrive { host, life, input });
     }
 
-    /// Resolves addresses for a comparison.
+    /// Resolves host names for a replica, which needs their IP addresses to compare peer addresses.
     pub(super) fn look_up(&mut self, host: usize, addrs: Vec<String>) {
         let resolve = |addr: String| {
             let found = self.host_at(&addr).map(|at| self.hosts[at].addr());
@@ -414,7 +427,7 @@ impl World {
         self.hosts.get(number.checked_sub(1)?).map(|host| host.number)
     }
 
-    /// Returns the machine that has an address or a name now.
+    /// Returns the machine that currently has the socket address or peer address `target`.
     pub(super) fn host_at(&self, target: &str) -> Option<usize> {
         let Ok(addr) = target.parse() else {
             return self.host_named(target).filter(|at| self.hosts[*at].is_called(target));

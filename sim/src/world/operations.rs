@@ -1,4 +1,4 @@
-//! The commands with which an operator changes the directory of a machine that is down.
+//! The commands with which the simulated operator saves, restores, copies and deletes the data directory of a machine.
 
 use std::io::Cursor;
 
@@ -12,7 +12,7 @@ use mokv::replica::startup::{self, Home, Rebuilt};
 use mokv::storage::{FileName, Storage, read_intact_parts, salvage};
 use mokv::types::{Bump, Entry, Index, NodeId, Seat};
 
-/// A backup, and the state that it was taken from.
+/// A backup file, and the position in its cluster's log at which it was taken.
 #[derive(Clone, Debug)]
 pub(crate) struct Backup {
     file: Bytes,
@@ -24,24 +24,25 @@ pub(crate) struct Backup {
 pub(crate) struct Restore {
     backup: Backup,
     target: Target,
-    /// The `--bump-revision` of `mokv snapshot restore` or of `etcdutl`.
+    /// The value of `--bump-revision` for `mokv snapshot restore` or `etcdutl`.
     least_bump: u64,
+    /// Identifies the cluster that this restore creates, by its number among the run's bootstraps, restores and forced recoveries.
     pub(crate) genesis: usize,
-    /// The machines that `etcdutl` lists.
+    /// The machines in the `--initial-cluster` of `etcdutl`. Empty for `mokv snapshot restore`.
     listed: Vec<usize>,
 }
 
-/// The directories of all machines at one moment.
+/// Copies of the data directories of all machines at one point in time, with the simulator's records of that time.
 #[derive(Debug)]
 pub(crate) struct Copies {
-    /// The files of each machine, and its server.
+    /// The files of each machine, and the node id that they contain.
     hosts: Vec<(Image, Option<NodeId>)>,
     records: Records,
     atlas: Atlas,
 }
 
 impl Backup {
-    /// Returns the index of its last entry.
+    /// Returns the index of the last log entry in the backup.
     pub(crate) fn index(&self) -> Index {
         self.source.index
     }
@@ -55,7 +56,7 @@ impl Backup {
 }
 
 impl Restore {
-    /// Returns the same restore for a member whose memory has no room for the history.
+    /// Returns the same restore for a member that has too little memory to keep the history.
     pub(crate) fn without_history(&self) -> Restore {
         Restore { target: Target { memory_bytes: 0, ..self.target }, ..self.clone() }
     }
@@ -73,8 +74,7 @@ impl Restore {
 }
 
 impl World {
-    /// Saves the data of a machine, as `mokv snapshot save --data-dir` does. Returns `None` if it has
-    /// none, or damage.
+    /// Saves the data of a machine, as `mokv snapshot save --data-dir` does. Returns `None` if the machine has no data, or its data is corrupt.
     pub(crate) fn save(&self, at: usize) -> Option<Backup> {
         let files = self.hosts[at].disk.files();
         let found = Storage::open(files, self.plan.segment_bytes).ok()??;
@@ -84,7 +84,7 @@ impl World {
         (index > Index(0)).then(|| Backup::new(state, source))
     }
 
-    /// Saves the last state before any damage in a folder, as `--salvage` does.
+    /// Saves the last intact state in a folder that may be corrupt, as `mokv snapshot save --salvage` does.
     pub(crate) fn salvage(&self, at: usize, dir: &str) -> Option<Backup> {
         let disk = &self.hosts[at].disk;
         let files = disk.folder(dir);
@@ -97,14 +97,14 @@ impl World {
             });
             state.store.loaded();
         }
+
         found.entries.iter().try_for_each(|entry| state.apply(entry)).ok()?;
         let term = found.entries.last().map_or(found.snapshot.term, Entry::term);
         let source = self.watch.point(Holding { cluster, index: found.last(), term })?;
         Some(Backup::new(state, source))
     }
 
-    /// Begins a restore. `etcdutl` will list the machines `listed`; `mokv snapshot restore` lists none, and bumps
-    /// the revision.
+    /// Prepares a restore, and announces it to the invariant checker. `listed` has the machines in the `--initial-cluster` of `etcdutl`. If it is empty, the restore is by `mokv snapshot restore`, which also bumps the revision.
     pub(crate) fn order_restore(&mut self, backup: Backup, listed: &[usize]) -> Restore {
         let members = if listed.is_empty() { self.plan.expected() } else { listed.len() };
         let genesis = self.watch.expect_restore(backup.source, members, listed.is_empty());
@@ -114,7 +114,7 @@ impl World {
         Restore { backup, target, least_bump, genesis, listed }
     }
 
-    /// Begins an `etcdutl snapshot restore --bump-revision`, which each server raises to its own clock.
+    /// Prepares an `etcdutl snapshot restore --bump-revision`. Each server raises the bumped revision further, according to its own wall clock.
     #[cfg(test)]
     pub(crate) fn order_bumped_restore(&mut self, backup: Backup, listed: &[usize]) -> Restore {
         let genesis = self.watch.expect_restore(backup.source, listed.len(), true);
@@ -123,7 +123,7 @@ impl World {
         Restore { backup, target, least_bump: Bump::DEFAULT_LEAST, genesis, listed }
     }
 
-    /// Begins a `mokv snapshot restore --bump-revision=0`, which keeps the revision and the history.
+    /// Prepares a `mokv snapshot restore --bump-revision=0`, which keeps the revision and the history.
     #[cfg(test)]
     pub(crate) fn order_restore_with_history(&mut self, backup: Backup) -> Restore {
         let genesis = self.watch.expect_restore(backup.source, self.plan.expected(), false);
@@ -139,6 +139,7 @@ impl World {
         self.hosts[at].restore = Some(restore.genesis);
         let result = self.in_dir(at, |dir| startup::restore(dir, &intent, backup, seed));
         self.say(|| format!("n{} is restored: {result:?}", at + 1));
+
         let is_done = result.is_some_and(|it| it.is_ok());
         if is_done {
             self.watch.counts.add(Seen::RestoredCopy);
@@ -147,13 +148,13 @@ impl World {
         is_done
     }
 
-    /// Replaces `member` by what `etcdutl snapshot restore` writes.
+    /// Replaces the folder `member` of a machine by the files that `etcdutl snapshot restore` writes.
     pub(crate) fn restore_as_etcdutl(&mut self, at: usize, restore: &Restore) {
         self.empty(at, "member");
         self.add_etcdutl_files(at, restore, "member");
     }
 
-    /// Moves what `etcdutl` has written to this folder.
+    /// Writes the files of `etcdutl snapshot restore` into the folder `dir` of a machine.
     pub(crate) fn add_etcdutl_files(&mut self, at: usize, restore: &Restore, dir: &str) {
         self.say(|| format!("n{} has the files of etcdutl in {dir}", at + 1));
         let saved = self.listed_for(at, restore);
@@ -164,14 +165,14 @@ impl World {
         host.refusal = None;
     }
 
-    /// Returns the database of etcd on one machine.
+    /// Returns the contents of the etcd database that `restore` gives to one machine, with the other machines as its members.
     pub(super) fn listed_for(&self, at: usize, restore: &Restore) -> Saved {
         let seat = |other: &usize| Seat { id: *other as u64 + 1, ..self.hosts[*other].seat() };
         let others = restore.listed.iter().filter(|other| **other != at).map(seat).collect();
         restore.saved(self.hosts[at].clock.wall_ms(self.now_us), restore.listed.len(), others)
     }
 
-    /// Moves all but `member` out of the data directory.
+    /// Deletes everything in the data directory except the folder `member`, which holds the restore.
     pub(crate) fn keep_only_restore(&mut self, at: usize) {
         let host = &mut self.hosts[at];
         for path in host.disk.paths().iter().filter(|path| !path.starts_with("member")) {
@@ -180,24 +181,25 @@ impl World {
         host.refusal = None;
     }
 
-    /// Gives a machine an empty disk. Its old identity may lose its vote.
+    /// Gives a machine an empty disk. The cluster may then remove its old node id from the voters.
     pub(crate) fn wipe(&mut self, at: usize) {
         self.tally.wipes += 1;
         self.empty(at, "");
     }
 
-    /// Deletes all in the data directory, or its folder `member`.
+    /// Deletes the contents of a machine's data directory if `path` is empty, or else the folder `path`, which is `member`.
     pub(crate) fn empty(&mut self, at: usize, path: &str) {
         self.say(|| format!("n{}: rm -rf DATA/{path}", at + 1));
         let host = &mut self.hosts[at];
         assert!(host.is_down(), "a volume is taken from a machine that is down");
         host.disk.delete(path);
         host.refusal = None;
+
         if path.is_empty() || host.disk.home() == Home::Member {
             host.lost_disks += 1;
             host.owes_restore = false;
             host.unresolved_until_us = 0;
-            // If it could bootstrap while the others are unreachable, it would create a second cluster.
+            // An emptied machine loses its permission to bootstrap, because it would create a second cluster while the others are unreachable. Only unattended procedures leave the flags unchanged.
             host.may_bootstrap &= !self.watch.has_cluster() || self.watch.is_unattended;
             if !path.is_empty() {
                 self.watch.counts.add(Seen::EmptiedMember);
@@ -206,7 +208,7 @@ impl World {
         }
     }
 
-    /// Lets a superseded member start again. The command may fail or crash.
+    /// Lifts the fence of a member whose cluster was replaced, so that it can start again. The command may fail or crash.
     pub(crate) fn resume(&mut self, at: usize) {
         let home = self.hosts[at].disk.home();
         if let Some(Ok(true)) = self.in_dir(at, |dir| startup::resume(dir, home)) {
@@ -215,13 +217,13 @@ impl World {
         self.hosts[at].refusal = None;
     }
 
-    /// Copies the directories of all machines, which have no damage. Their servers may run.
+    /// Copies the data directories of all machines. Their servers may be running, but their data must not be corrupt.
     pub(crate) fn copy_all(&self) -> Copies {
         let hosts = self.hosts.iter().map(|host| (host.disk.copy(), host.identity)).collect();
         Copies { hosts, records: self.watch.copy(), atlas: self.atlas.clone() }
     }
 
-    /// Empties all machines, and puts the copies back. kubeadm deletes only `member` before.
+    /// Deletes the data of all machines, and puts the copies back. If a machine keeps its data in the folder `member`, only that folder is deleted, as kubeadm does.
     pub(crate) fn roll_back(&mut self, copies: Copies) {
         for at in 0..self.hosts.len() {
             let is_in_member = self.hosts[at].disk.home() == Home::Member;
@@ -237,7 +239,7 @@ impl World {
         self.atlas = copies.atlas;
     }
 
-    /// Notes that the server of a machine will not run again.
+    /// Records that the node id on a machine's disk will never run again, because its data is gone.
     pub(super) fn forget_server(&mut self, at: usize) {
         self.hosts[at].lied = None;
         if let Some(id) = self.hosts[at].identity.take() {

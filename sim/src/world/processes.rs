@@ -13,13 +13,13 @@ use mokv::types::NodeId;
 const DOWNTIME_US: u64 = 5_000_000;
 /// The longest downtime of a process in a crash loop, in µs.
 const CRASH_LOOP_US: u64 = 50_000;
-/// The longest delay of the first start of a managed server, in µs. The other founders wait less.
+/// The longest delay of a server's first start in a managed run, in µs. It exceeds the time for which the other initial members wait, so they may bootstrap without it.
 const LATE_US: u64 = 12_000_000;
-/// The grace period of a process that is told to stop, in µs.
+/// The time between the request to stop and the kill of a process that has not exited, in µs.
 const GRACE_US: u64 = 5_000_000;
 
 impl World {
-    /// Adds a machine without data, and starts its process.
+    /// Adds a machine without data, and schedules the start of its process. Returns its id, or `None` if the run has the most machines already.
     pub(crate) fn add_host(&mut self) -> Option<usize> {
         let number = (self.hosts.len() < MAX_HOSTS).then(|| self.provide_host())?;
         let is_late =
@@ -44,7 +44,7 @@ impl World {
         self.start_in(host, after_us);
     }
 
-    /// Kills a process. Its writes stay visible.
+    /// Kills a machine's process. Its completed writes stay visible, even if they are not durable.
     pub(crate) fn kill(&mut self, at: usize) {
         if self.hosts[at].is_down() {
             return;
@@ -63,8 +63,7 @@ impl World {
         self.burst(at);
     }
 
-    /// Cuts the power of a machine. If its disk has damage that recovery must detect, it only kills the
-    /// process: the damaged file could be lost with the power, and nothing would be left to detect.
+    /// Cuts the power of a machine. If its disk has corruption that recovery must detect, only kills the process: a power loss could drop the corrupted file, and nothing would be left to detect.
     pub(crate) fn lose_power(&mut self, at: usize) {
         if self.hosts[at].lied == Some(Answer::Detect) {
             return self.kill(at);
@@ -89,13 +88,13 @@ impl World {
         server.is_some_and(|server| self.watch.is_ahead(server.id, server.service.replica()))
     }
 
-    /// Starts a server that has left again, with the same settings.
+    /// Restarts a server that has left its cluster, with the same settings.
     pub(crate) fn return_after_removal(&mut self, at: usize) {
         self.hosts[at].is_retired = false;
         self.start_later(at);
     }
 
-    /// Returns whether a machine with an empty disk would soon find its cluster.
+    /// Returns whether a machine with an empty disk would soon discover its cluster: another member runs, is not paused, and can be resolved.
     pub(crate) fn can_hear_of_cluster(&self, at: usize) -> bool {
         self.hosts.iter().any(|other| {
             let is_member =
@@ -119,6 +118,7 @@ impl World {
         host.hung_until_us = host.hung_until_us.min(self.now_us);
         host.log_hung_until_us = 0;
         host.stalled_until_us = host.stalled_until_us.min(self.now_us);
+
         if host.server().is_some_and(Server::is_stopping) || self.has_previous_release(at) {
             self.kill(at);
         }
@@ -129,7 +129,7 @@ impl World {
         }
     }
 
-    /// Brings the constant faults of the plan back, and the clients.
+    /// Resumes the plan's constant faults of the network and the disks, and restarts the clients.
     pub(crate) fn resume_faults(&mut self) {
         self.network.stir();
         for host in &mut self.hosts {
@@ -139,11 +139,11 @@ impl World {
         self.burst(0);
     }
 
-    /// Returns whether the data of a machine may be lost, with a good copy of everything remaining.
+    /// Returns whether the data of a machine may be corrupted or wiped, so that an intact copy of all acknowledged data remains.
     pub(crate) fn may_damage(&self, at: usize) -> bool {
         let Some(id) = self.hosts[at].identity else { return false };
 
-        // A learner that was admitted to heal can get a vote, although its server has crashed before it stored that id.
+        // A voter whose id is on no disk counts as faulty. This happens if a healing server was admitted as a learner and promoted, but crashed before it stored its new id.
         let in_play = self.watch.configurations_in_play();
         let has_no_disk = |id: &&NodeId| self.hosts.iter().all(|host| host.identity != Some(**id));
         let mut atlas = self.atlas.clone();
@@ -160,13 +160,13 @@ impl World {
             && atlas.permits(&in_play, id)
     }
 
-    /// Returns whether a configuration that may be in force has the server of a machine.
+    /// Returns whether the server of a machine is in any configuration that may be in force.
     pub(crate) fn is_member(&self, at: usize) -> bool {
         let in_play = self.watch.configurations_in_play();
         self.hosts[at].identity.is_some_and(|id| in_play.iter().any(|known| known.contains(id)))
     }
 
-    /// Notes that the data of a machine is damaged, and whether it is beyond repair.
+    /// Records that the data of a machine was corrupted. If it is `beyond_repair`, the server counts as faulty and may lose its vote.
     pub(crate) fn is_damaged(&mut self, at: usize, beyond_repair: bool) {
         if let (true, Some(id)) = (beyond_repair, self.hosts[at].identity) {
             self.atlas.damaged(id);
@@ -174,18 +174,17 @@ impl World {
         }
     }
 
-    /// Plans the start of a process.
+    /// Schedules the start of a machine's process.
     pub(crate) fn start_in(&mut self, host: usize, after_us: u64) {
         self.plan_event(after_us, Event::Start { host });
     }
 
-    /// Passes an input to a process.
+    /// Delivers an input to a machine's process at once.
     pub(crate) fn tell(&mut self, host: usize, input: Input) {
         self.arrive(host, None, input);
     }
 
-    /// Stops a process as a rollout does: it has a grace period to transfer leadership and to
-    /// answer requests. A process that is still starting is killed.
+    /// Stops a process as a rollout does: it gets a grace period to transfer leadership and to finish its requests. A process that is still starting is killed.
     pub(crate) fn stop(&mut self, host: usize) {
         if self.hosts[host].server().is_none() {
             return self.kill(host);
@@ -196,7 +195,7 @@ impl World {
     }
 }
 
-/// Returns the behaviour of disks without injected slowdowns and hangs.
+/// Returns the base latencies and error rates of a machine's disk, without the slowdowns and hangs that the nemesis injects.
 fn disk_plan(plan: &Plan, host: usize) -> DiskPlan {
     let odds = |fault, one_in| plan.has(fault).then_some(one_in);
     DiskPlan {

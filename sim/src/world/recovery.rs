@@ -8,7 +8,7 @@ use mokv::replica::{Objection, RecoveryOrder, RecoveryPlan};
 use mokv::types::{Bump, Index};
 
 impl World {
-    /// Asks a server for its plan. Returns `None` while it asks its peers, or does not run.
+    /// Asks a server for its recovery plan. Returns `None` if the server is not running, or is still polling its peers.
     pub(crate) fn plan_recovery(&mut self, at: usize) -> Option<Result<RecoveryPlan, Objection>> {
         let host = &mut self.hosts[at];
         let Process::Running(server) = &mut host.process else { return None };
@@ -30,7 +30,7 @@ impl World {
         verdict
     }
 
-    /// Has a running server drain, and start again as the member of a new cluster.
+    /// Makes a running server drain, and restart as the member of a new cluster according to `plan`.
     pub(crate) fn order_recovery(&mut self, at: usize, plan: &RecoveryPlan) {
         self.say(|| format!("n{}: mokv recover, by {plan:?}", at + 1));
         self.hosts[at].order = Some(RecoveryOrder { log: plan.log, bump: Bump::DEFAULT_LEAST });
@@ -38,7 +38,7 @@ impl World {
         self.stop(at);
     }
 
-    /// Ends a process that has drained, unless it has an order.
+    /// Ends a process that has drained. If it drained for `mokv recover`, restarts it at once with that request.
     pub(super) fn drained(&mut self, at: usize) {
         let order = self.hosts[at].order;
         self.kill(at);
@@ -48,7 +48,7 @@ impl World {
         }
     }
 
-    /// Runs `mokv recover --rejoin` on a machine that is down. Returns false if it refuses, fails or crashes.
+    /// Runs `mokv recover --rejoin` on a machine that is down. Returns false if the command finds no replacement cluster, fails or crashes.
     pub(crate) fn rejoin(&mut self, at: usize) -> bool {
         let Some(Ok(former)) = self.in_dir(at, |dir| FormerMember::read(dir)) else { return false };
         let from = self.hosts[at].addr().to_string();
@@ -71,6 +71,7 @@ impl World {
             Some(former) => former.move_to_quarantine(dir).map(drop),
             None => FormerMember::finish(dir),
         });
+
         let is_done = matches!(result, Some(Ok(())));
         if is_done {
             self.hosts[at].refusal = None;

@@ -1,8 +1,6 @@
-//! Chooses the release of each process, as an operator does who upgrades, goes back and finishes.
+//! Chooses the release that each process runs, to simulate an operator who upgrades, rolls back and finalizes.
 //!
-//! With [`Fault::Upgrade`], servers of [`OLD_FORMAT`] found the cluster, and each later start has either release, until
-//! the faults end.
-//! A disk in the new format gets the new release.
+//! With [`Fault::Upgrade`], servers of [`OLD_FORMAT`] bootstrap the cluster. Until the faults end, each later start may run either release, except that a disk in the new format always gets the new release.
 
 use super::World;
 use crate::plan::{Fault, OLD_FORMAT};
@@ -11,17 +9,17 @@ use crate::violation::Property;
 use mokv::storage::{Disk, FileName, SNAPSHOT_VERSION, WAL_VERSION, file_versions};
 use mokv::types::Format;
 
-/// One in so many starts of a rollout has the previous release.
+/// During a rollout, one start in this many runs the previous release.
 const ROLLBACK_ONE_IN: u64 = 3;
 
-/// The progress of an upgrade that can be undone.
+/// The stage of a rolling upgrade, which determines whether a rollback must be possible.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Rollout {
-    /// The previous release must open every disk.
+    /// The upgrade cannot have been finalized, so the previous release must be able to open every disk.
     Open,
-    /// An operator has asked for the finish, or the leader may finish by itself.
+    /// An operator has requested to finalize the upgrade, or the leader may finalize it by itself.
     MayFinish,
-    /// Only the new release starts.
+    /// The rollout is over: only the new release is started.
     Over,
 }
 
@@ -37,7 +35,7 @@ impl World {
             host.pinned_format.unwrap_or(if is_old { OLD_FORMAT } else { Format::LATEST });
     }
 
-    /// Returns whether the previous release opens a disk. It must, until the upgrade may be finished.
+    /// Returns whether the previous release can open a machine's disk. Reports a violation if it cannot, although the upgrade cannot have been finalized.
     pub(crate) fn may_go_back(&mut self, at: usize) -> bool {
         let opens = opens_in(OLD_FORMAT, self.hosts[at].disk.files());
         if !opens && self.rollout == Rollout::Open {
@@ -47,19 +45,19 @@ impl World {
         opens
     }
 
-    /// Asks a server once to finish the upgrade.
+    /// Asks a server to finalize the upgrade. The request is not retried.
     pub(crate) fn finish_upgrade(&mut self, at: usize) {
         self.rollout = self.rollout.max(Rollout::MayFinish);
         self.tell(at, Input::FinishUpgrade);
     }
 
-    /// Returns whether the process of a machine has the previous release, to which others can go back.
+    /// Returns whether the run has an upgrade, and the last process of a machine was started with the previous release.
     pub(crate) fn has_previous_release(&self, at: usize) -> bool {
         self.plan.has(Fault::Upgrade) && self.hosts[at].latest_format < Format::LATEST
     }
 }
 
-/// Returns whether the release of a format, from 3 on, opens a disk. Each later format raises the versions of both files.
+/// Returns whether the release whose latest format is `format` can open a disk. From format 3 on, each new format raises the file versions of both the log and the snapshots by one.
 fn opens_in(format: Format, disk: &impl Disk) -> bool {
     let later_formats = u32::from(Format::LATEST.0 - format.0);
     let is_known = |(file, version)| match file {

@@ -1,4 +1,4 @@
-//! Carries the calls that are not in the history: those of sessions, and scripted ones.
+//! Carries the calls that are not in the linearizability history: those of the stateful client sessions, and scripted calls of scenarios and liveness checks.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -13,31 +13,31 @@ use crate::violation::{Property, Violation};
 use crate::workload::RequestId;
 use mokv::service::{Error, Request};
 
-/// The limit for a scripted call to end, in µs.
+/// The time within which a scripted call must end, in µs.
 const CALL_US: u64 = 30_000_000;
-/// The interval between two checks for that, in µs.
+/// The interval at which the simulator checks whether a scripted call has ended, in µs.
 const LOOK_US: u64 = 2_000;
 
-/// One client. It reports violations to the world.
+/// A simulated client with state, such as a watcher. It checks its own responses, and reports violations to the world.
 pub(crate) trait Session: Debug {
-    /// Takes a step. Returns the time until the next one, in µs.
+    /// Takes a random step. Returns the time until the session's next step, in µs.
     fn act(&mut self, world: &mut World) -> u64;
 
-    /// Handles an event of one of its calls.
+    /// Handles a response message or the end of one of the session's calls.
     fn receive(&mut self, request: RequestId, reply: Reply, world: &mut World);
 
-    /// Fails if the cluster still owes it a response.
+    /// Returns a violation if the session still waits for a response that the cluster should have sent.
     fn is_served(&self, world: &World) -> Result<(), Violation>;
 }
 
-/// The part of a run, as sessions see it.
+/// The phase of a run, which determines what the sessions do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Phase {
-    /// They take random steps.
+    /// Sessions take random steps.
     Active,
-    /// They wait for their events and locks, and begin nothing new. All clients read fast.
+    /// Sessions wait for their outstanding events and locks, and begin nothing new. All clients read fast.
     Settling,
-    /// They cancel their calls.
+    /// Sessions cancel their remaining calls.
     Closed,
 }
 
@@ -47,11 +47,11 @@ pub(crate) struct Sessions {
     pub(crate) all: Vec<Box<dyn Session>>,
     pub(crate) phase: Phase,
     pub(crate) keyring: Keyring,
-    /// The session of each open call.
+    /// The number of the session that owns each open call.
     pub(crate) owners: BTreeMap<RequestId, usize>,
-    /// The machine of each open `Lock` and `Campaign`.
+    /// The machine that serves each open `Lock` or `Campaign` call.
     pub(crate) candidates: BTreeMap<RequestId, usize>,
-    /// The replies to the calls of scenarios and of the liveness phase.
+    /// The events received so far on each scripted call of a scenario or a liveness check.
     pub(crate) scripted: BTreeMap<RequestId, Vec<Reply>>,
 }
 
@@ -69,7 +69,7 @@ impl Sessions {
 }
 
 impl World {
-    /// Draws the credential of a call. Once the faults are over, no call may be refused.
+    /// Draws the credential of a call. After the fault phase it is always root's, because no call may be rejected then.
     pub(crate) fn caller(&mut self) -> Caller {
         match self.sessions.phase {
             Phase::Active => self.sessions.keyring.draw(&mut self.prng),
@@ -77,13 +77,13 @@ impl World {
         }
     }
 
-    /// Opens a call of a session on any machine. Returns both.
+    /// Opens a call of a session on a random machine, with a random credential. Returns the machine and the call.
     pub(crate) fn open_for(&mut self, session: usize, request: Request) -> (usize, RequestId) {
         let caller = self.caller();
         self.open_as(session, caller, request)
     }
 
-    /// Does the same with a given credential.
+    /// Opens a call of a session on a random machine, with the credential `caller`. Returns the machine and the call.
     pub(crate) fn open_as(
         &mut self,
         session: usize,
@@ -104,7 +104,7 @@ impl World {
         self.plan_event(after_us, Event::Arrive { host, life: None, input });
     }
 
-    /// Opens a scripted call, whose replies are kept.
+    /// Opens a scripted call. Its responses are collected in `Sessions::scripted`.
     pub(crate) fn open(&mut self, host: usize, rpc: Rpc) -> RequestId {
         let call = self.connect(host, rpc);
         self.sessions.scripted.insert(call, Vec::new());
@@ -116,7 +116,7 @@ impl World {
         matches!(self.sessions.scripted[&call].last(), Some(Reply::End(_)))
     }
 
-    /// Runs until a scripted call ends. Returns its first message, or its error.
+    /// Runs the simulation until a scripted call ends. Returns its first message or its error, or a violation if it does not end in time.
     pub(crate) fn finish(&mut self, call: RequestId) -> Result<Result<Bytes, Error>, Violation> {
         for _ in 0..CALL_US * self.plan.speeds.patience() / LOOK_US {
             match &self.sessions.scripted[&call][..] {
@@ -133,7 +133,7 @@ impl World {
         })
     }
 
-    /// Opens and finishes a scripted call.
+    /// Opens a scripted call as root, and runs the simulation until it ends.
     pub(crate) fn call(
         &mut self,
         host: usize,
@@ -148,7 +148,7 @@ impl World {
         self.plan_event(after_us, Event::Session(number));
     }
 
-    /// Passes a reply to its session or script, if it has one.
+    /// Passes an event of a call to the session that owns the call, or stores it if the call is scripted.
     pub(super) fn replied(&mut self, request: RequestId, reply: Reply) {
         let owner = match &reply {
             Reply::Message(message) => {

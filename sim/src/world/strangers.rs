@@ -1,4 +1,4 @@
-//! Delivers the messages of the member of another cluster.
+//! Delivers the gossip of the simulated member of another cluster to the servers under test.
 
 use super::{Event, World};
 use crate::host::Host;
@@ -8,13 +8,15 @@ use mokv::replica;
 
 impl World {
     pub(super) fn stranger_acts(&mut self) {
-        // Before a cluster exists, contact with another one rightly prevents bootstrapping.
+        // The foreign peer stays silent until the cluster exists, because contact with another cluster correctly prevents a bootstrap.
         let is_founded = self.watch.has_cluster() && !self.is_fragile;
         let is_met = |host: &&Host| is_founded && host.server().is_some();
         let met = self.hosts.iter().filter(is_met);
         let hosts: Vec<String> = met.map(|host| host.addr().to_string()).collect();
+
         let (sent, again_us) = self.stranger.act(&hosts, self.now_us);
         self.queue.push(again_us, Event::Stranger);
+
         for sent in sent {
             let from = Stranger::addr().to_string();
             let (to, input) = match sent {

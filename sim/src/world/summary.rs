@@ -1,4 +1,4 @@
-//! Prints the final state of every machine at the end of a run.
+//! Writes the final state of every machine to the trace at the end of a run.
 
 use super::World;
 use crate::host::{Host, Process};

@@ -1,8 +1,8 @@
-//! Manages the members as etcd's tools do: it lists them through any server, and asks that one for a change.
+//! A simulated tool that manages the members as etcd's tools do: it lists them through a random server, and asks that server for a change.
 //!
-//! Its list may be outdated, and its requests get lost. The nemesis decides on removals.
+//! The tool's list may be outdated, and its requests may get lost. It adds, promotes and updates members, but the nemesis decides which running members are removed.
 //!
-//! With access control, any operator also runs `mokv member add` for the servers that ask for it.
+//! With access control, the simulated operator also runs `mokv member add` for the servers that the leader does not expect, whether or not the run has the tool.
 
 use super::{Event, Phase, World};
 use crate::host::Host;
@@ -10,7 +10,7 @@ use crate::server::Input;
 use mokv::replica::Waiting;
 use mokv::types::{ChangeKind, MemberChange, NodeId, Seat, addresses};
 
-/// The longest pause between two requests, in µs.
+/// The longest pause between two requests of the tool, in µs.
 const PAUSE_US: u64 = 300_000;
 /// The interval at which the operator looks for servers that the leader does not expect, in µs.
 const ADMIT_US: u64 = 1_000_000;
@@ -22,9 +22,11 @@ impl World {
         }
         let after_us = 1 + self.prng.below(PAUSE_US);
         self.plan_event(after_us, Event::Tool);
+
         let [via, subject] = [(); 2].map(|()| self.prng.below(self.hosts.len() as u64) as usize);
         let server = self.hosts[via].server().filter(|it| self.watch.is_followed(it.id));
         let Some(server) = server else { return };
+
         if let Some((kind, id, peer_urls)) =
             self.change_for(subject, &server.service.replica().seats())
         {
@@ -39,11 +41,12 @@ impl World {
         }
     }
 
-    /// Adds the servers that the leader refuses. One with damaged data has no status, and logs that at its start.
+    /// Runs `mokv member add` for the servers that the leader rejects as unexpected. A server with corrupt data has no status to query, so it is added if it is down or starting and the member list lacks its name. A real operator would see that in its log.
     pub(super) fn admit_refused(&mut self) {
         self.plan_event(ADMIT_US, Event::Admit);
         let Some(leader) = self.leader() else { return };
         let replica = self.hosts[leader].server().expect("it leads").service.replica();
+
         let is_refused = |host: &&Host| match host.server() {
             Some(server) => {
                 matches!(server.service.replica().waiting(), Some(Waiting::Unexpected(_)))
@@ -65,16 +68,18 @@ impl World {
         }
     }
 
-    /// Returns the next step for the server of a machine.
+    /// Returns the next membership change that the tool should request for a machine, given the member list: its kind, the member id and the peer URLs.
     fn change_for(&mut self, at: usize, seats: &[Seat]) -> Option<(ChangeKind, u64, Vec<String>)> {
         let host = &self.hosts[at];
         let url = self.hosts[at].peer_url();
         let is_active = self.sessions.phase == Phase::Active;
-        // The tool is slow while there are faults, so that they meet each state.
+        // During the fault phase the tool often skips a due change, so that faults hit every intermediate state.
         let mut is_time = |one_in| is_active && self.prng.below(one_in) == 0;
+
         let own = seats.iter().find(|seat| Some(NodeId(seat.node)) == host.identity);
         let listed =
             seats.iter().find(|seat| addresses(&seat.peer_urls).any(|addr| host.is_called(&addr)));
+
         match (own, listed) {
             (Some(seat), None) if host.server().is_none() && (!is_active || is_time(4)) => {
                 Some((ChangeKind::Update, seat.id, vec![url]))
@@ -101,7 +106,7 @@ impl World {
         }
     }
 
-    /// Asks all servers to remove a member, which may run.
+    /// Asks all servers to remove a member through etcd's `MemberRemove`. The member may still be running.
     pub(crate) fn expel(&mut self, node: NodeId) {
         for at in 0..self.hosts.len() {
             let Some(server) = self.hosts[at].server() else { continue };
