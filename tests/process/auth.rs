@@ -1,4 +1,4 @@
-//! Tests access control: the right of each method, tokens on all members, and certificates.
+//! Tests access control: the permission that each method requires, tokens on all members, and client certificates.
 
 use std::fs;
 use std::sync::Arc;
@@ -57,7 +57,7 @@ fn post_text(path: &str, token: &str, json: &str) -> String {
     format!("POST /v3/{path} HTTP/1.1\r\n{token}{head}\r\n\r\n{json}")
 }
 
-/// Calls the gateway. Returns the response, or that of a watch up to its first line.
+/// Sends a POST to the JSON gateway and returns the response. For a watch, returns only the response up to its first line.
 async fn post(addr: &str, path: &str, token: &str, json: &str) -> String {
     let mut socket = TcpStream::connect(addr).await.expect("the port is open");
     socket.write_all(post_text(path, token, json).as_bytes()).await.expect("the server reads");
@@ -69,7 +69,7 @@ async fn post(addr: &str, path: &str, token: &str, json: &str) -> String {
     String::from_utf8(answer).expect("it is text")
 }
 
-/// Returns a request that needs the method's right, for gRPC and as JSON. Lease 7 has a key.
+/// Returns a request for `method` that requires the method's permission, encoded for gRPC and as JSON. Assumes that lease 7 has a key attached.
 fn request_of(method: Method) -> (Vec<u8>, &'static str) {
     match method {
         Method::Txn => {
@@ -169,7 +169,7 @@ async fn with_await_auth_a_new_cluster_is_ready_and_takes_no_keys_until_access_c
     cli::at(addr, "status").await.ok();
     cli::at(addr, "set a 1 --timeout 3s").await.says(4, AWAITING);
 
-    // The other member must not refuse a call because it has yet to apply this.
+    // The other member may not have applied this change yet. It must still not reject the calls below as if access control were off.
     enable(addr).await;
     let other = &cluster.nodes[1].rpc_addr;
     assert!(put(other, "", "app/1").await.is_some_and(|refusal| refusal.contains(NO_USER)));
@@ -201,7 +201,7 @@ async fn await_auth_stops_no_cluster_that_has_had_a_key_and_no_new_member_of_it(
 #[tokio::test]
 async fn no_executor_answers_a_read_without_the_right() {
     let (_cluster, addr) = &start(1, "shards: 4\n").await;
-    // Each call has a new connection, so both executors get calls for the keys of both.
+    // Each call opens a new connection, so each executor receives calls for the keys of both executors.
     let keys: Vec<_> = (0..16).map(|number| format!("app/{number}")).collect();
     for key in &keys {
         assert_eq!(put(addr, "", key).await, None);
@@ -225,7 +225,7 @@ async fn no_executor_answers_a_read_without_the_right() {
 #[tokio::test]
 async fn users_and_tokens_reach_every_member_and_survive_snapshots_restarts_and_a_restore() {
     let (mut cluster, addr) = start(3, "max-memory-bytes: 256Mi\n").await;
-    // A branch that never runs fills the log, but not the store. Its outcome does not matter.
+    // The failure branch never runs, so its large value fills the log but not the store. That triggers snapshots. The transaction's result does not matter.
     let filler =
         pb::PutRequest { key: "a".into(), value: vec![0; 1 << 20].into(), ..Default::default() };
     let failure = vec![pb::RequestOp { request: Some(Request::RequestPut(filler)) }];
@@ -235,7 +235,7 @@ async fn users_and_tokens_reach_every_member_and_survive_snapshots_restarts_and_
         ensure(cluster.nodes.iter().all(|node| count_snapshots(&node.data_dir) > 0), failure)
     })
     .await;
-    // A follower gets a token before it knows that access control is on.
+    // A follower receives a call with a token before it has applied the entry that enables access control.
     let leader = cluster.leader().await;
     let [ahead, behind] = [leader, (leader + 1) % 3].map(|it| cluster.nodes[it].rpc_addr.clone());
     cluster.signal((leader + 1) % 3, Signal::STOP);
@@ -341,7 +341,7 @@ async fn optional_certificates_serve_a_certificate_beside_a_password_but_no_fore
         .expect_err("it is invalid");
 }
 
-/// Asks the gateway for the list of users.
+/// Requests the list of users from the JSON gateway, with a client certificate.
 fn post_with_certificate(addr: &str, authority: &str, (cert, key): &(String, String)) -> String {
     use std::io::{Read, Write};
 
@@ -363,7 +363,7 @@ fn post_with_certificate(addr: &str, authority: &str, (cert, key): &(String, Str
     let mut stream = rustls::StreamOwned::new(tls, socket);
     let mut answer = Vec::new();
     stream.write_all(post_text("auth/user/list", "", "{}").as_bytes()).expect("the server reads");
-    // The server may close without notice.
+    // The server may close the connection without a TLS close_notify, which is a read error.
     let _ = stream.read_to_end(&mut answer);
     String::from_utf8(answer).expect("it is text")
 }

@@ -1,4 +1,4 @@
-//! Tests backups: those taken under load, bumped restores, rotation and damage.
+//! Tests backups: taking them under load, restoring with a revision bump, rotating old files, and detecting corruption.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -88,11 +88,11 @@ async fn a_backup_has_all_acknowledged_writes_unless_a_stale_one_is_asked_for() 
     }
 }
 
-/// Makes the last of three members run without contact to the others, which remove it and move.
+/// Isolates the last of three members: the other two remove it and move to other addresses, while it keeps running.
 async fn cut_off_last(cluster: &mut Cluster) {
     let client = client_of(cluster, 0);
     cluster.signal(2, Signal::STOP);
-    // An open link would hold the notice of the removal for it.
+    // Restart the other two to close their connections. An open connection would buffer the removal notice for the paused member.
     (0..2).for_each(|number| cluster.kill(number));
     (0..2).for_each(|number| cluster.start_node(number));
     let remove = async || match client.remove("node-2", true).await {
@@ -147,7 +147,7 @@ async fn a_bump_keeps_present_keys_and_leases_and_ends_all_history() {
     let earliest = revision_by_clock();
     start_from(&mut cluster, file, &[]).await;
 
-    // The client and its watch are those of the old cluster.
+    // The client and its watch were created for the cluster before the restore.
     assert_eq!(all(&client, 0).await, expected);
     poll::until("the watch ends", READY_LIMIT, async || {
         let next = tokio::time::timeout(READY_LIMIT, watch.next()).await;
@@ -275,7 +275,7 @@ async fn only_the_last_backups_of_the_cluster_and_all_other_files_are_kept() {
         .await;
     cluster.kill_all();
     start_from(&mut cluster, &path("former.mokv"), &[]).await;
-    // A backup of etcd has such a size, too.
+    // An unrelated file whose size is also valid for an etcd snapshot: whole pages plus a 32-byte hash.
     fs::write(path("other.mokv"), [1; 4096 + 32]).expect("the directory is writable");
     for name in ["1.mokv", "2.mokv", "3.mokv"] {
         let endpoint = &cluster.nodes[0].rpc_addr;

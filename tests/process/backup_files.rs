@@ -1,4 +1,4 @@
-//! Tests that no save or export destroys a better file, which backups `--keep` removes, and packed backups.
+//! Tests that a save or an export never destroys an older file with more data, which backups `--keep` removes, and how compressed backups are reported.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use mokv_test_support::site::Site;
 use tokio::process::Command;
 use tokio::task::JoinSet;
 
-/// A sole member, and a directory for its files.
+/// A single-member cluster, and the directory into which the test saves backups and exports.
 struct Schedule {
     cluster: Cluster,
     dir: PathBuf,
@@ -164,7 +164,7 @@ async fn a_few_new_keys_do_not_hide_that_the_cluster_was_emptied() {
     client.set("app/k", "again").await.expect("it serves");
     schedule.run("export lower").await.says(0, "the cluster has gone back");
 
-    // The cluster passes the old revision, and its leased keys outnumber the lost ones.
+    // Now the cluster's revision exceeds the old one, and its leased keys outnumber the lost keys. The loss must still be detected.
     for key in ["a", "b", "c", "d"] {
         schedule.run(&format!("set {key} v --ttl 1h")).await.ok();
     }
@@ -232,7 +232,7 @@ async fn a_backup_in_the_format_of_etcd_and_one_under_the_name_of_an_export_are_
 
 #[tokio::test]
 async fn a_snapshot_of_etcd_is_continued_only_by_one_with_its_last_change() {
-    // Both stores pass the revision of the first snapshot. Their snapshots name no cluster.
+    // Both clusters will pass the revision of the first snapshot. An etcd snapshot has no cluster id, so only its contents distinguish them.
     let site = Site::found("a", "").await;
     let other = Site::found("a", "").await;
     let mut files = Vec::new();
@@ -328,7 +328,7 @@ async fn saves_at_once_all_succeed_and_leave_enough_backups() {
     }
 }
 
-/// Runs commands together. Each must succeed without a warning.
+/// Runs the commands concurrently. Each must succeed without a warning.
 async fn at_once(commands: [Command; 3]) {
     let runs = commands.map(|mut command| async move { cli::run(&mut command, b"").await });
     for ran in JoinSet::from_iter(runs).join_all().await {
@@ -351,7 +351,7 @@ async fn a_packed_backup_is_refused_with_a_command_that_unpacks_it() {
         ("bzip2 <file", "bzip2"),
         ("lz4 <file", "lz4"),
     ]) {
-        // Only tar and gzip are on every machine.
+        // Skip a compressor that is not installed. Only tar and gzip are on every machine.
         if !shell(&schedule.dir, &format!("{pack} >'{name}'")).await {
             assert!(number > 3, "{pack}");
             continue;

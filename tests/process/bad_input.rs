@@ -186,7 +186,7 @@ fn refused(answer: &Answer, status: u32, says: &str) {
     assert!(answer.message.contains(says), "`{says}` is not in: {}", answer.message);
 }
 
-/// Returns the beginnings of other protocols and of HTTP/2, and random bytes.
+/// Returns invalid inputs: the first bytes of other protocols, truncated HTTP/2, and random bytes.
 fn garbage() -> Vec<Vec<u8>> {
     let mut prng = mokv::prng::Prng::new(1);
     let noise = (0..8 << 10).flat_map(|_| prng.next_u64().to_le_bytes()).collect();
@@ -203,7 +203,7 @@ fn garbage() -> Vec<Vec<u8>> {
     ]
 }
 
-/// Sends bytes and the end of the stream, and waits until the server closes the connection.
+/// Sends `bytes`, shuts down the write side, and waits until the server closes the connection.
 async fn send_tcp(addr: &str, bytes: &[u8]) {
     let mut socket = TcpStream::connect(addr).await.expect("the port is open");
     let closed = timeout(CLOSE_LIMIT, async {

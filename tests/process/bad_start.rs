@@ -17,7 +17,7 @@ use tokio::time::timeout;
 const REFUSAL_LIMIT: Duration = Duration::from_secs(10);
 /// The exit code for an invalid command line or config file.
 const USAGE: i32 = 2;
-/// The exit code of a server whose identity another one uses.
+/// The exit code of a server whose node id is in use by another running server.
 const DUPLICATE: i32 = 78;
 
 #[tokio::test]
@@ -31,7 +31,7 @@ async fn a_former_member_with_the_flags_of_etcd_names_them_and_starts_afresh_onc
     let dir = tempfile::tempdir().expect("a directory");
     let data = dir.path().join("data");
     let log = dir.path().join("log");
-    // Release 0.2.0 left only the quarantine.
+    // When a member left, release 0.2.0 kept only this quarantine directory.
     fs::create_dir_all(data.join("left-00000000000000a7")).expect("a quarantine");
     let [client, peer] = free_ports(2)[..] else { panic!("two ports") };
     let flags = format!(
@@ -167,7 +167,7 @@ async fn a_server_ends_when_one_of_its_executors_cannot_start() {
     let mut cluster = Cluster::empty();
     let node = cluster.add_node();
     let config = cluster.nodes[node].config.display().to_string();
-    // With some of these limits the first executor starts and the second one fails.
+    // With some of these limits on open files, the first executor starts and the second one fails.
     for files in 15..=22 {
         let mut command = Command::new("sh");
         let script =
@@ -194,7 +194,7 @@ async fn data_of_another_cluster_is_refused_and_both_clusters_serve_on() {
     let ids = ids.map(|status| status.expect("a ready member answers").cluster_id);
     assert_ne!(ids[0], ids[1]);
 
-    // Now it must join the first cluster, with the data of its own.
+    // Restart that server with the first cluster as its seeds, while its directory has the second cluster's data.
     cluster.kill(stranger);
     fs::write(&path, joining).expect("it can be written");
     cluster.start_node(stranger);

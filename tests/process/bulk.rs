@@ -1,4 +1,4 @@
-//! Tests the commands that keep many batches in flight, also in a prefix whose quota is full.
+//! Tests the commands that keep many batches of writes in flight (import, undo and push), also in a prefix whose quota is used up.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -23,7 +23,7 @@ async fn run(cluster: &Cluster, line: &str, input: &str) -> Ran {
     cli::run(&mut command, input.as_bytes()).await
 }
 
-/// Returns the lines of an import for keys with values of `bytes`.
+/// Returns input lines for `mokv import`, one key for each number, with values of `bytes` bytes.
 fn lines(prefix: &str, numbers: Range<usize>, bytes: usize) -> String {
     let line = |number| {
         format!("{}\n", json!({"key": format!("{prefix}{number}"), "value": "v".repeat(bytes)}))
@@ -93,7 +93,7 @@ async fn a_split_push_deletes_last_unless_a_quota_has_refused_it() {
     let old = RangeRequest::new(Keys::prefix("app/a")).at_revision(written).count_only();
     assert_eq!(client.range(old).await.unwrap().count, 1100);
 
-    // Each state fits, but no two fit together.
+    // Each set of files fits in the quota, but no two sets fit together.
     for (name, files, bytes) in [("c", 1100, 210), ("d", 30, 10_000), ("e", 30, 10_000)] {
         push(name, files, bytes, " --split").await.ok();
         assert_eq!(count(&client, "app/").await.0, files as i64);

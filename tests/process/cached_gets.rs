@@ -1,7 +1,6 @@
-//! Checks the gets that Kubernetes answers from its cache.
+//! Tests the protocol with which a Kubernetes API server serves consistent reads from its watch cache.
 //!
-//! An API server learns the present revision by reading a missing key. It then asks its watch for progress, and
-//! answers once the watch has reached that revision. The read and the watch may use different members.
+//! The API server learns the current revision by reading a missing key. It then requests progress notifications on its watch, and responds once the watch has reached that revision. The read and the watch may use different members.
 
 use bytes::{Bytes, BytesMut};
 use h2::{RecvStream, SendStream, client};
@@ -14,7 +13,7 @@ use prost::Message;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// The pods of an API server, as its watch has reported them.
+/// A model of the API server's watch cache for pods.
 struct Cache {
     requests: SendStream<Bytes>,
     responses: RecvStream,
@@ -62,7 +61,7 @@ impl Cache {
         }
     }
 
-    /// Asks for progress until the watch has reached `revision`. A member that is behind reports an earlier one.
+    /// Requests progress notifications until the watch has reached `revision`. A lagging member reports an earlier revision, so one request may not suffice.
     async fn reach(&mut self, revision: i64) {
         while self.revision < revision {
             send(&mut self.requests, RequestUnion::ProgressRequest(<_>::default()));
@@ -101,12 +100,12 @@ async fn a_cache_that_has_reached_the_revision_of_a_missing_key_has_all_earlier_
         caches.push(Cache::open(&node.rpc_addr).await);
     }
 
-    // The rounds take all combinations of the members that write, read and watch.
+    // The rounds cover all combinations of the members that write, read and watch.
     let mut pods = Vec::new();
     for round in 0..81 {
         let [writer, reader, watcher] = [round, round / 3, round / 9].map(|it| it % 3);
 
-        // Several events make a stream busy, and its executor then sends them. The last write has no event.
+        // A burst of events gets the stream offloaded to its worker, so both paths are covered. The last write is outside the watched prefix, so it has no event.
         for pod in 0..round % 5 {
             let revision = clients[writer].set(format!("/pods/{pod}"), "pod").await.unwrap();
             pods.push(revision.cast_signed());

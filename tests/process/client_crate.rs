@@ -27,7 +27,7 @@ use tokio::time::timeout;
 
 type Outcome = Result<(), Box<dyn std::error::Error>>;
 
-/// No lease with this time to live expires during a test.
+/// A TTL that is long enough that no lease expires during a test.
 const HOUR: Duration = Duration::from_hours(1);
 
 fn text<'a>(pairs: impl IntoIterator<Item = &'a KeyValue>) -> String {
@@ -210,7 +210,7 @@ async fn a_cache_lists_again_after_a_compaction_and_reports_an_outage() -> Outco
     let mut cluster = Cluster::start(1).await;
     let client = cluster.client();
     client.set("c/gone", "1").await?;
-    // This runtime runs only when the test drives it, so its cache misses the compaction.
+    // This runtime runs only when the test drives it, so its cache falls behind the compaction.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let addr = cluster.nodes[0].rpc_addr.clone();
     let options = Options { timeout: Duration::from_secs(1), ..Options::default() };
@@ -264,7 +264,7 @@ async fn a_lock_that_is_not_taken_leaves_the_queue_at_once() -> Outcome {
         () = until_queued(2) => {}
     }
     until_queued(1).await;
-    // The call is dropped at each of its steps.
+    // Cancel the call after 1, 2, 3, ... polls, to cover each of its await points.
     for polls in 1..12 {
         let mut lock = Box::pin(client.lock("l", HOUR));
         let mut left = polls;
@@ -277,7 +277,7 @@ async fn a_lock_that_is_not_taken_leaves_the_queue_at_once() -> Outcome {
     }
     holder.release().await?;
     let next = timeout(READY_LIMIT, client.lock("l", HOUR)).await??;
-    // A holder may still act, so its key stays.
+    // Dropping a held lock does not delete its key, because the holder may still be acting under the lock.
     let key = next.key().to_owned();
     drop(next);
     until_queued(1).await;

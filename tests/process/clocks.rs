@@ -1,4 +1,4 @@
-//! A member whose wall clock is wrong.
+//! Tests that a member whose wall clock is wrong is reported.
 
 use std::process::Command;
 
@@ -9,7 +9,7 @@ use mokv_test_support::process::Process;
 use mokv_test_support::scrape::http_get;
 use mokv_test_support::{cli, skip};
 
-/// A library that sets the wall clock of its process back by ten minutes.
+/// The C source of a preloaded library that sets the wall clock of its process back by ten minutes.
 const LATE_CLOCK: &str = "
 #include <sys/syscall.h>
 #include <time.h>

@@ -54,7 +54,7 @@ async fn an_import_of_an_export_has_the_same_bytes() {
         let found = cluster.client().range(all).await.expect("the server serves").kvs;
         found.into_iter().map(|pair| (pair.key, pair.value)).collect::<Vec<_>>()
     };
-    // The longest keys, each twice.
+    // Keys of the maximum length, each on two lines.
     let line = |n: usize| format!("{{\"key\":\"{:04096}\",\"value\":\"{n}\"}}\n", n / 2);
     assert_eq!(run("import", &(0..400).map(line).collect::<String>()).await.ok(), "400\n");
     run("txn", "\nput \"\\xff\\n\" \"\\x00\\xfe\"\nput empty ''\nput odd \"\\u009b\\u202e\"")
@@ -120,7 +120,7 @@ async fn an_import_takes_the_values_that_the_server_takes() {
     let import = async |line: &str, input: &str| {
         cli::run(&mut command(&format!("{line} --endpoints {addr}")), input.as_bytes()).await
     };
-    // The two do not fit into one request.
+    // The two large values do not fit into one request together.
     let large = "x".repeat((3 << 19) - 100);
     for (key, value) in [("a", "x".repeat(1000)), ("b", large.clone())] {
         client.send_put(PutRequest::new(key, value)).await.expect("it is within the limit");
@@ -149,7 +149,7 @@ async fn an_import_into_a_full_store_does_not_blame_the_size_of_a_value() {
     let addr = site.addr('a');
     let file = tempfile::NamedTempFile::new().expect("a temporary file");
 
-    // A put that makes its key no larger would pass, so each try has a new key.
+    // Each attempt uses a new key, because a full store still accepts a put that does not grow its key.
     let mut key = 0;
     let refused = poll::until("the store is full", READY_LIMIT, async || {
         key += 1;

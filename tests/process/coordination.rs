@@ -15,7 +15,7 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::time::timeout;
 
 const LOST: Option<i32> = Some(75);
-/// Survives SIGTERM, as does its child, which keeps the output open.
+/// A shell script that ignores SIGTERM. So does its child process, which keeps stdout open.
 const STUBBORN: &str =
     "trap '' TERM; sleep 60 & trap 'echo term' TERM; echo $MOKV_LOCK_KEY; wait; wait";
 
@@ -87,7 +87,7 @@ async fn no_process_of_a_command_outlives_its_lock() {
 #[tokio::test]
 async fn a_job_that_is_ended_leaves_no_descendant_in_any_group_or_session() {
     let cluster = Cluster::start(1).await;
-    // All keep the output open. The second is an orphan, and survives SIGTERM.
+    // All descendants keep stdout open, so it closes only when all have exited. The one under `setsid` is an orphan and ignores SIGTERM.
     let job = r#"(setsid sh -c 'trap "" TERM; echo $MOKV_LOCK_KEY; exec sleep 600' &)
         timeout 600 env -i /bin/sh -c 'echo $0; exec sleep 600' $MOKV_LOCK_KEY; exit 1"#;
     for (name, signal, code) in [
@@ -127,7 +127,7 @@ async fn a_lock_spares_the_daemon_of_a_finished_job_and_the_children_of_its_call
     let cluster = Cluster::start(1).await;
     let lock = format!("exec \"$MOKV\" lock l --endpoints {} -- sh -c", cluster.nodes[0].rpc_addr);
     let daemon = "rm -f up; mkfifo up; setsid sh -c \": >up; exec cat <&3\" & : <up";
-    // `cat` gets its input only after the end of the lock's process.
+    // `cat` receives its input only after `mokv lock` has exited, so its output proves that it survived.
     for (script, code) in [
         (format!("{lock} '{daemon}'"), 0),
         (format!("{lock} '{daemon}; bash -o pipefail -c \"yes | head -c0\"; exit $?'"), 128 + 13),
@@ -159,7 +159,7 @@ async fn a_lock_ends_the_daemon_of_a_job_that_a_closed_pipe_has_killed() {
     let mut child = shell.stdin(Stdio::piped()).spawn().expect("a shell can be started");
     let mut input = child.stdin.take().expect("it is a pipe");
     assert_eq!(child.wait().await.expect("it is a child").code(), Some(128 + 13));
-    // A killed process may keep its pipe for a moment.
+    // A killed process may keep its pipe open briefly, so poll.
     let has_ended = async || poll::ensure(input.write_all(b"alive").await.is_err(), ());
     poll::until("cat has ended", READY_LIMIT, has_ended).await;
 }
@@ -350,7 +350,7 @@ async fn an_initial_watch_of_many_pages_has_each_write_once_and_survives_its_mem
         expected.extend(keys.iter().map(|key| format!("{revision}\tPUT\t{key}\tv")));
     }
 
-    // These keys sort as they are created, so the lines do not depend on which of them the list has.
+    // These keys sort in the order of their creation, so the output is the same whether a key arrives in the initial list or as an event.
     let mut watch = Running::start(&cluster, leader, "watch k/ --prefix --initial", "");
     for number in 0..100 {
         expected.push(create(&client, &format!("k/new{number:02}")).await);

@@ -1,4 +1,4 @@
-//! Tests a data directory at a new address, with the default settings. It may have been moved or copied.
+//! Tests a server that starts with its data directory at a new address, with the default settings. The server cannot tell by itself whether the directory was moved or copied.
 
 use std::fs;
 use std::process::Command;
@@ -8,7 +8,7 @@ use mokv_test_support::cli::at;
 use mokv_test_support::cluster::{Cluster, READY_LIMIT, client_of};
 use mokv_test_support::poll::{self, ensure};
 
-/// The exit code of a server whose original runs.
+/// The exit code of a server that runs on a copied directory while the original member is running.
 const DUPLICATE: i32 = 78;
 
 /// Stops a member, and copies its directory to a new server. Returns the number of that server.
@@ -29,7 +29,7 @@ fn start_with(cluster: &mut Cluster, number: usize, settings: &str) {
     cluster.start_node(number);
 }
 
-/// Gives the directory of a member to a new server without seeds, and returns the number of that server.
+/// Starts a new server without seeds on the directory of `member`, and returns the number of that server.
 fn start_elsewhere(cluster: &mut Cluster, member: usize, settings: &str) -> usize {
     let number = copy_of(cluster, member);
     start_with(cluster, number, settings);
@@ -49,7 +49,7 @@ async fn until_takes_writes(cluster: &Cluster, number: usize) {
     .await;
 }
 
-/// Returns the addresses for clients that a server names, in `GetServers` and in `MemberList`.
+/// Returns the client addresses that a server reports in `GetServers` and in `MemberList`.
 async fn named_by(cluster: &Cluster, number: usize) -> Result<[Vec<String>; 2], String> {
     let servers = cluster.servers_of(&cluster.nodes[number].rpc_addr).await?;
     let list = client_of(cluster, number).member_list().await.map_err(|error| error.to_string())?;
@@ -185,7 +185,7 @@ async fn a_voter_that_is_lost_while_all_move_is_listed_and_fails_the_status_unti
     assert_eq!(status.stdout.lines().nth(2), Some("-\tnode-2\tunreachable\t-\t-\t-\t-\t-\t-"));
     assert!(at(endpoint, "servers --output plain").await.ok().contains("node-2\t-\tvoter"));
 
-    // The member has no URL for clients, but is no reservation.
+    // The lost member has no client URL, like a member that was added and never started. It must not be cancellable like one.
     let cancel = format!("member add --cancel {}", cluster.nodes[2].gossip_addr);
     at(endpoint, &cancel).await.says(1, "has joined at that address");
 

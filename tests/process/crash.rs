@@ -31,7 +31,7 @@ async fn the_log_is_open_with_o_dsync_and_without_o_sync() {
 async fn a_server_starts_only_after_the_writes_of_its_predecessor_and_can_be_stopped_before() {
     let mut cluster = Cluster::start(1).await;
     cluster.client().set("key", "value").await.expect("it serves");
-    // A write in flight holds this lock.
+    // Hold the file lock that an in-flight write of the killed process would hold.
     let written = fs::File::open(cluster.nodes[0].data_dir.join("log-end")).expect("it exists");
     written.lock_shared().expect("the server's lock is shared");
     cluster.kill(0);
@@ -52,13 +52,13 @@ async fn a_follower_that_is_killed_while_it_catches_up_gets_the_log_from_the_dis
     let mut cluster = Cluster::start(3).await;
     let follower = (cluster.leader().await + 1) % 3;
     cluster.kill(follower);
-    // This is more than stays in memory, and less than is due for a snapshot.
+    // Write more than the log keeps in memory, but too little to trigger a snapshot.
     let client = cluster.client();
     let value = |number: u8| vec![number; 128 << 10];
     for number in 0..160 {
         client.set(number.to_string(), value(number)).await.expect("a majority takes a write");
     }
-    // After a restart, the others have no entry in memory.
+    // Restarting the other members empties their in-memory logs, so they must read every entry from disk.
     for restarts_others in [true, false] {
         cluster.start_node(follower);
         poll::until("it applies entries", READY_LIMIT, async || {

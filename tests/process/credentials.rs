@@ -26,7 +26,7 @@ const ANN_PASSWORD: &str = "secret-of-ann";
 const UNAUTHENTICATED: i32 = 5;
 const DENIED: i32 = 6;
 
-/// Starts a cluster with the users root and ann, who has the prefix `ann/`. Access control is off.
+/// Starts a cluster with the users root and ann. Ann may use the prefix `ann/`. Access control is still off.
 async fn start(size: usize) -> Cluster {
     start_in(Cluster::empty(), size).await
 }
@@ -69,7 +69,7 @@ async fn enable(cluster: &Cluster) {
     manage(cluster, "AuthEnable", pb::AuthEnableRequest {}).await;
 }
 
-/// Sets a password, which ends the user's tokens even if it is the same.
+/// Sets a user's password. That invalidates the user's tokens, even if the password is unchanged.
 async fn set_password(cluster: &Cluster, name: &str, password: &str) {
     let name = name.to_owned();
     let password = password.to_owned();
@@ -133,7 +133,7 @@ async fn doctor_and_the_start_name_a_missing_jwt_key_and_an_unknown_option() {
     assert!(report.contains("unknown options are ignored: [\"colour\"]"), "{report}");
 }
 
-/// Checks each kind of call after `change`. Each has its own client, so each has to log in.
+/// Checks that each kind of call still works after `change`. Each kind uses its own client, so each has to log in again.
 async fn goes_on_after(cluster: &Cluster, change: impl Future<Output = ()>) {
     let ann = || client_of(cluster, "ann", ANN_PASSWORD);
     let ttl = Duration::from_mins(10);
@@ -403,7 +403,7 @@ async fn the_fencing_recipe_of_the_manual_runs_as_the_user_of_the_lock() {
         command(&format!("lock ann/l --user=ann --password-file=/dev/stdin --endpoints={addr}"));
     piped.args(["--timeout=30s", "--", "/bin/sh", "-c", "echo $MOKV_USER,$MOKV_PASSWORD_FILE"]);
     assert_eq!(cli::run(&mut piped, ANN_PASSWORD.as_bytes()).await.ok(), "ann,\n");
-    // An environment for another cluster or user stays as it is, and gets no password.
+    // If the environment names another cluster or user, `mokv lock` keeps those variables and passes no password to its command.
     let show = "echo $MOKV_ENDPOINTS,$MOKV_USER,$MOKV_PASSWORD";
     assert_eq!(lock(&both, &[("MOKV_ENDPOINTS", "other:1")], show).await, "other:1,,\n");
     assert_eq!(lock(&both, &[("MOKV_USER", "bob")], show).await, format!("{addr},bob,\n"));

@@ -1,4 +1,4 @@
-//! Tests that clients stay with the cluster of their endpoints, and that `status` judges it.
+//! Tests that clients never switch to another cluster than that of their endpoints, and that `mokv status` reports that cluster's health correctly.
 
 use std::fs;
 
@@ -7,7 +7,7 @@ use mokv_test_support::cli::at;
 use mokv_test_support::cluster::{Cluster, READY_LIMIT};
 use mokv_test_support::poll::{self, ensure};
 
-/// Starts a member without the seeds in its config file, and with more lines.
+/// Starts a member after removing the seeds from its config file and appending `lines`.
 fn start_with(cluster: &mut Cluster, number: usize, lines: &str) {
     let path = &cluster.nodes[number].config;
     let config = fs::read_to_string(path).expect("it was written");
@@ -18,7 +18,7 @@ fn start_with(cluster: &mut Cluster, number: usize, lines: &str) {
     cluster.start_node(number);
 }
 
-/// Repeats a command until it has this exit code and says `text` on stderr.
+/// Repeats a command until it exits with `code` and prints `text` on stderr.
 async fn until_says(endpoints: &str, line: &str, code: i32, text: &str) {
     poll::until(line, READY_LIMIT, async || {
         let ran = at(endpoints, line).await;
@@ -104,7 +104,7 @@ async fn status_counts_a_member_once_and_names_one_that_answers_but_is_stuck() {
     at(&alias, "status").await.says(1, "1 of 3 members did not answer");
     let both = format!("{alias},http://{}/", cluster.nodes[follower].rpc_addr);
     at(&both, "status").await.says(1, "1 of 3 members did not answer");
-    // Its peers dial an address on which it does not listen.
+    // The follower now listens on another address than the one that its peers dial.
     start_with(&mut cluster, follower, "listen-ip: 127.0.0.2\n");
     let stuck = cluster.nodes[follower].rpc_addr.replace("127.0.0.1", "127.0.0.2");
     let fault = format!("mokv: node-{follower} ({stuck}) knows no leader");

@@ -1,4 +1,4 @@
-//! Servers that are started with the flags of etcd.
+//! Tests servers that are started with etcd's command-line flags.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -34,7 +34,7 @@ async fn a_member_like_that_of_kubeadm_serves_each_url_as_its_flags_say() {
     );
     let mut server = machine.start("one", &flags);
     until_ready(&server).await;
-    // A slow start first extends its timeout.
+    // A slow start first asks systemd to extend the start timeout. Skip those notifications.
     let mut notice = *b"EXTEND_";
     while &notice == b"EXTEND_" {
         systemd.recv(&mut notice).expect("systemd is notified");
@@ -52,7 +52,7 @@ async fn a_member_like_that_of_kubeadm_serves_each_url_as_its_flags_say() {
         let answer = http_get(&metrics, path).await;
         assert!(answer.starts_with("HTTP/1.1 200"), "{path}: {answer}");
     }
-    // Neither the port for metrics nor a client without a certificate gets at the data.
+    // Neither the metrics port nor a client without a certificate may access the data.
     for request in ["POST /v3/kv/range", "GET /ui"] {
         let mut socket = TcpStream::connect(&metrics).expect("open");
         let mut answer = String::new();
@@ -109,7 +109,7 @@ async fn a_static_cluster_with_peer_tls_forms_grows_survives_a_member_and_heals_
     assert_eq!(value.value, "value");
     assert_eq!(last.servers().await.expect("the members").len(), 4);
 
-    // Its flags still say that the cluster is new.
+    // Corrupt the first member's log. It must heal, although its flags still say that the cluster is new.
     flip(&machine.path().join("m0.etcd/member/mokv/wal-0000000000000001"), 20);
     servers[0] = start(0, 3, "new");
     until_ready(&servers[0]).await;

@@ -1,4 +1,4 @@
-//! Tests `mokv incr`, `edit` and `ttl`, and the hints after common mistakes.
+//! Tests `mokv incr`, `edit` and `ttl`, and the hints that follow common user errors.
 
 use std::assert_matches;
 use std::fs;
@@ -13,7 +13,7 @@ fn json_of(ran: Ran) -> Value {
     serde_json::from_str(&ran.ok()).expect("it is JSON")
 }
 
-/// Edits a key with a shell script, which has the file in `$0`.
+/// Runs `mokv edit` with a shell script as the editor. The script gets the file's path in `$0`.
 async fn edit(cluster: &Cluster, key: &str, script: &str) -> Ran {
     let mut edit = command(&format!("edit {key}"));
     edit.env("VISUAL", format!("/bin/sh -c '{script}'")).env("EDITOR", "/missing");

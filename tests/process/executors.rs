@@ -1,4 +1,4 @@
-//! Tests servers with several executors, which answer reads, group writes and send events by themselves.
+//! Tests servers with several executors, whose workers serve reads, group writes and send watch events themselves.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -19,9 +19,9 @@ use mokv_test_support::scrape::{metric, pipelined};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-/// Each has its own connection, so all executors get some.
+/// The number of clients. Each has its own connection, so every executor serves some of them.
 const CLIENTS: usize = 16;
-/// Small values, one that needs a budget, and one whose event no executor's queue takes.
+/// The sizes of the values: small ones, one that needs a memory budget, and one whose watch event is too large for an executor's queue.
 const VALUE_BYTES: [usize; 7] = [1, 10, 100, 20_000, 1, 600_000, 10];
 
 /// A way to read one key.
@@ -49,7 +49,7 @@ impl Get {
         Ok(client.range(request).await?.kvs.pop().expect("the key exists").value)
     }
 
-    /// Makes `count` concurrent gets, of each of `keys` in turn. Returns each key with its result.
+    /// Makes `count` concurrent gets, cycling through `keys`. Returns each key with its result.
     async fn burst(
         self,
         client: &Client,
@@ -136,7 +136,7 @@ async fn a_stale_get_sees_the_acknowledged_write_of_its_connection() {
         }
     };
 
-    // A lone client's get follows its write most closely.
+    // Start with one client at a time, because its get then arrives soonest after its write.
     for client in readers(&cluster) {
         write_and_read(client, keys_below("lone"), 1, 30).await;
     }
@@ -153,7 +153,7 @@ async fn a_stale_get_sees_the_acknowledged_write_of_its_connection() {
 #[tokio::test]
 async fn a_user_reads_only_its_prefix_in_bursts() {
     let (cluster, root) = start_guarded().await;
-    // The last two are next to the ends of the permitted range.
+    // The last two keys lie just outside the two ends of the permitted range.
     let keys = [keys_below("app"), keys_below("other"), vec!["app".into(), "app0".into()]].concat();
     for key in &keys {
         root.set(key, key.clone()).await.expect("root may write");
@@ -248,7 +248,7 @@ async fn a_user_reads_no_value_that_is_written_while_its_permission_is_revoked()
     for _ in 0..ROUNDS {
         until_increased(&served, READERS * BURST).await;
 
-        // No state of the store has both the permission and a secret.
+        // The keys have secret values only while the permission is revoked, so no read may return one.
         auth::send(addr, Method::RoleRevokePermission, &token, revoke.clone()).await;
         set_all(&root, &keys, "secret").await;
         until_increased(&denied, READERS * BURST).await;

@@ -1,4 +1,4 @@
-//! Clients that never retry do not notice the loss of a leader, a pause, or a busy machine.
+//! Tests that clients which never retry see no failure when the leader is lost, when members pause, or when the machine is busy.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -16,11 +16,11 @@ use rustix::process::Signal;
 use tokio::task::JoinSet;
 
 const CLIENTS_A_MEMBER: usize = 4;
-/// The number of puts that show that the cluster serves.
+/// The number of successful puts to wait for as proof that the cluster serves.
 const PUTS: u64 = 50;
 const PAUSE: Duration = Duration::from_secs(2);
 
-/// Clients that put a new key, and read it. They panic if a call fails or a put is applied twice.
+/// Clients that repeatedly put a new key and read it back. They panic if a call fails or a put is applied twice.
 struct Clients {
     tasks: JoinSet<()>,
     puts: Arc<AtomicU64>,
@@ -112,7 +112,7 @@ async fn a_long_election_timeout_spares_a_frozen_leader_but_not_a_dead_one() {
     pause(&mut cluster, &[leader]).await;
     clients.make_progress().await;
     assert_eq!(cluster.status(followers[0]).await.expect("it answers").term, term);
-    // The clients wait for less than the election timeout.
+    // The clients give up before the election timeout ends, so the followers must detect the dead leader sooner.
     cluster.kill(leader);
     clients.make_progress().await;
     clients.stop().await;

@@ -1,4 +1,4 @@
-//! Other users of the machine cannot read a member's files. Files that it cannot write do not end it later, and `mokv doctor` names them.
+//! Tests file permissions. Other users of the machine must not be able to read a member's files. A file that the member cannot write must not crash it after its start, and `mokv doctor` must report such files.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt, chown, symlink};
@@ -72,7 +72,7 @@ fn named(dir: &Path, prefix: &str) -> Vec<PathBuf> {
     files
 }
 
-/// Starts a server with an empty log. Without a mapping of users, not even root may ignore a mode.
+/// Starts a server with an empty log file, in a user namespace without a uid mapping. There, file modes apply even to root.
 fn start_without_privileges(node: &Node) -> Process {
     fs::write(&node.log, "").unwrap();
     let mut command = Command::new("unshare");
@@ -120,7 +120,7 @@ async fn a_member_replaces_removes_or_only_reads_the_files_that_it_cannot_write(
     assert!((1..=4).all(|number| spare(number).symlink_metadata().is_err()));
     assert!(server.output().contains("delete it to free its space"), "{}", server.output());
 
-    // A new member gets the read-only snapshot.
+    // A new member must be able to receive the read-only snapshot.
     let joiner = cluster.add_node();
     cluster.start_node(joiner);
     cluster.wait_until_ready().await;
@@ -194,7 +194,7 @@ async fn doctor_as_root_names_the_files_that_the_owner_of_the_directory_cannot_u
     let all =
         [vec![top.to_owned()], entries(top), entries(&top.join("keys")), entries(&node.data_dir)];
     all.concat().iter().for_each(|path| give(path, OWNER));
-    // The server leaves this file alone.
+    // The server never uses this file, so its owner does not matter.
     give(&top.join("node-0/notes"), 0);
     let who = format!("file access: the user {OWNER}, who owns node-0,");
     assert_eq!(finding().await, Some(format!("ok    {who} can use the server's files")));

@@ -23,7 +23,7 @@ use tokio::process::Command;
 
 const HOUR: Duration = Duration::from_hours(1);
 
-/// A working directory, and the variables of the commands in it.
+/// A working directory in which the test runs commands, with the endpoints and the user for their environment.
 struct Desk {
     dir: TempDir,
     endpoints: String,
@@ -101,7 +101,7 @@ async fn revision(client: &Client) -> u64 {
     client.range(RangeRequest::new("any")).await.unwrap().revision()
 }
 
-/// Starts a server that the desk's commands reach only through the listener. The caller relays its connections.
+/// Starts a server that commands in the returned working directory reach only through the returned listener. The caller must relay the listener's connections to the server.
 async fn start_behind_relay() -> (Cluster, Desk, TcpListener) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoints = listener.local_addr().unwrap().to_string();
@@ -137,7 +137,7 @@ async fn a_push_writes_only_differences_and_prunes_only_what_a_push_can_write() 
     symlink("db", desk.path("real/alias")).unwrap();
     symlink("real", desk.path("in")).unwrap();
 
-    // This is the layout of a ConfigMap's volume.
+    // Kubernetes lays out the volume of a ConfigMap like this.
     fs::rename(desk.path("real/equal"), desk.path("real/..data")).unwrap();
     symlink("..data", desk.path("real/equal")).unwrap();
 
@@ -251,7 +251,7 @@ async fn a_pull_writes_private_files_and_none_outside_its_directory() {
     desk.run("pull app out --mode 0640 --allow-skipped").await.ok();
     assert_eq!(modes(), [0o750, 0o750, 0o640]);
 
-    // A local edit, and what a kill leaves at each step of a switch.
+    // Simulate a local edit, and the leftovers of a pull that was killed at each step of switching to a new state.
     for name in ["out/a/b", ".out.mokv/3/half", ".out.mokv/old/half", ".out.mokv/link"] {
         desk.write(name, "2");
     }
@@ -296,14 +296,14 @@ async fn the_files_get_the_group_of_the_directory_that_they_replace() {
     assert_group(1236);
     pull.kill();
 
-    // If nobody has chosen a group, the files have that of the process.
+    // If the target directory was not given a group, the files get the group of the process.
     let pull = "mokv pull app own --mode 640";
     let script =
         format!("{pull}; mokv set app/a/first 3; setpriv --regid 1237 --clear-groups {pull}");
     desk.run_shell(&script).await.ok();
     assert_eq!(desk.path("own/a/first").metadata().unwrap().gid(), 1237);
 
-    // Without the first capability, `chown` fails. Without the second, `chmod` drops a bit in silence.
+    // Without CAP_CHOWN, `chown` fails. Without CAP_FSETID, `chmod` silently drops the setgid bit.
     for capability in ["chown", "fsetid"] {
         fs::create_dir(desk.path(capability)).unwrap();
         chown(desk.path(capability), None, Some(1234)).unwrap();
@@ -323,7 +323,7 @@ async fn a_leftover_that_cannot_be_removed_gets_one_warning_and_stops_nothing() 
     client.set("app/a", "0").await.unwrap();
     desk.run("pull app out").await.ok();
 
-    // The second leftover has the number of the next state.
+    // Two leftover directories that cannot be removed. The second has the number that the next state would get.
     let stuck = [".out.mokv/old/stuck", ".out.mokv/2/stuck"];
     let set_modes = |mode| {
         for folder in stuck {
@@ -335,7 +335,7 @@ async fn a_leftover_that_cannot_be_removed_gets_one_warning_and_stops_nothing() 
     }
     set_modes(0o500);
 
-    // In a user namespace without a mapping, the modes also bind root.
+    // In a user namespace without a uid mapping, file modes apply even to root.
     let mut pull = desk.shell("exec unshare --user mokv pull app out --watch -- cp out/a loaded");
     let _pull = Process::spawn(pull.as_std_mut(), &desk.path("log")).unwrap();
     desk.until_has("loaded", "0").await;
@@ -385,7 +385,7 @@ async fn a_hung_command_gets_a_warning_and_the_changes_follow_its_end() {
     let client = cluster.client();
     client.set("app/a", "1").await.unwrap();
 
-    // The loop also ends with the directory of a failed test.
+    // The script loops while its marker file exists, so it also ends when a failed test's directory is removed.
     desk.write("reload", "echo >started; while [ -e started ]; do /bin/sleep 0.1; done");
     let _pull = desk.spawn("pull app out --watch -- /bin/sh reload");
     desk.until_has("started", "\n").await;
@@ -461,7 +461,7 @@ async fn a_command_has_succeeded_even_if_that_cannot_be_recorded() {
     let desk = Desk::new(&cluster);
     cluster.client().set("app/a", "1").await.unwrap();
 
-    // A dangling link takes the place of the mark.
+    // A dangling symlink in place of the `.done` marker keeps the pull from recording the command's success.
     desk.write("reload", "/bin/ln -s nowhere \"$(cd -P out && pwd).done\"");
     desk.run("pull app out -- /bin/sh reload").await.says(0, "the command may run again");
 }

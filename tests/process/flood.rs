@@ -1,4 +1,4 @@
-//! Tests that a client that holds all that it can get does not hurt others.
+//! Tests that a client which takes all the connections and memory that it can get does not hurt other clients.
 
 use bytes::Bytes;
 use http::Request;
@@ -11,8 +11,7 @@ use tokio::net::TcpSocket;
 
 /// The connections that one client tries to hold, more than a server accepts.
 const HELD_CONNECTIONS: u64 = 4200;
-/// The most memory that one client may hold: half of the limits for requests and responses, and
-/// buffers.
+/// The maximum server memory that one client may occupy: half of the budgets for requests and responses, plus buffers.
 const MAX_HELD_BYTES: u64 = 600 << 20;
 
 #[tokio::test]
@@ -48,8 +47,7 @@ async fn a_client_that_holds_all_it_can_get_leaves_room_for_others() {
     }
 }
 
-/// Connects from an address that the other clients of this test do not have, and begins 16 calls of
-/// `path`, or none without a path. Returns what keeps them open.
+/// Connects from an IP address that the test's other clients do not use, and starts 16 calls of `path`, or none if `path` is empty. The calls stay open until the returned value is dropped.
 async fn hold(addr: &str, path: &str, body: &Bytes, is_whole: bool) -> impl Sized + use<> {
     let socket = TcpSocket::new_v4().expect("a socket");
     socket.bind(([127, 0, 0, 2], 0).into()).expect("a loopback address");
@@ -62,7 +60,7 @@ async fn hold(addr: &str, path: &str, body: &Bytes, is_whole: bool) -> impl Size
         let request = Request::post(format!("http://{addr}{path}"));
         let request = request.header("content-type", "application/grpc").body(());
         let request = request.expect("the headers are well formed");
-        // The server may refuse it.
+        // The server may close the connection because of its limits.
         let Ok(ready) = sender.ready().await else { break };
         sender = ready;
         let Ok((response, mut stream)) = sender.send_request(request, false) else { break };

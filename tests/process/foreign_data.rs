@@ -1,4 +1,4 @@
-//! Tests servers whose data directories have files of the Go program, or of Bitnami's etcd.
+//! Tests servers whose data directories contain files of the earlier Go implementation, or of Bitnami's etcd image.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
@@ -26,7 +26,7 @@ async fn doctor(node: &Node) -> String {
     cli::run(command.arg(&node.config), b"").await.ok()
 }
 
-/// Waits until the server logs that it founds no cluster, and returns that line.
+/// Waits until the server logs that it will not bootstrap a cluster, and returns that line.
 async fn until_waiting(node: &Node) -> String {
     poll::until(WAITING, READY_LIMIT, async || {
         let output = node.output();
@@ -92,7 +92,7 @@ async fn no_cluster_begins_on_a_volume_of_bitnami_until_its_data_is_moved() {
     let nested = cluster.nodes[number].data_dir.join("data");
     let finding = format!("{} is a data directory of etcd", nested.display());
 
-    // The second start finds the files of the first.
+    // Start twice: the files that the first start creates must not change the decision.
     for _ in 0..2 {
         let report = doctor(&cluster.nodes[number]).await;
         assert!(report.contains(&finding) && report.contains("founds none"), "{report}");
@@ -119,7 +119,7 @@ async fn no_cluster_begins_if_that_data_is_closed_to_the_server() {
     let nested = node.data_dir.join("data");
     fs::set_permissions(&nested, Permissions::from_mode(0o000)).expect("it is ours");
 
-    // Without a mapping of users, not even root may ignore a mode.
+    // In a user namespace without a uid mapping, file modes apply even to root.
     let mut command = Command::new("unshare");
     command.arg("--user").arg(mokv()).arg("--config-file").arg(&node.config);
     let _server = Process::spawn(&mut command, &node.log).expect("mokv can be started");

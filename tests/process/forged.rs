@@ -1,4 +1,4 @@
-//! Messages of members that others send. Without TLS they have an effect, so they are well formed.
+//! Tests forged peer messages. Without TLS they take effect, which shows that they are well formed. With TLS they must be rejected.
 
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
@@ -17,7 +17,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
-/// The codes with which a member answers the first frame of a link.
+/// The codes in a member's response to the handshake of a peer connection.
 const ACCEPTED: u8 = 0;
 const NO_MEMBERS_CERTIFICATE: u8 = 6;
 
@@ -36,8 +36,7 @@ async fn members(cluster: &Cluster) -> Vec<Member> {
     members
 }
 
-/// Sends `message` on a link that pretends to come from another member. Returns the code of the
-/// answer to its first frame.
+/// Sends `message` on a connection that claims to come from the member `from`. Returns the code of the handshake response.
 fn forge(
     link: &mut (impl Read + Write),
     from: &Member,
@@ -70,7 +69,7 @@ fn send_frame(link: &mut impl Write, body: &[u8]) -> io::Result<()> {
 async fn without_tls_anyone_can_send_the_messages_of_members() {
     let mut cluster = Cluster::start(3).await;
     let members = members(&cluster).await;
-    // The true member dials again at once, and its link may replace this one before the message is read.
+    // The real member reconnects at once, and its connection may replace the forged one before the message is read. So the test retries.
     let link = |from: usize, to: usize, message| {
         let mut link = TcpStream::connect(&members[to].addr).ok()?;
         assert_eq!(forge(&mut link, &members[from], &members[to], &message).ok()?, ACCEPTED);

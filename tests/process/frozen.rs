@@ -1,5 +1,4 @@
-//! Starts servers in the directories of a frozen etcd. `tests/fixtures/import/record` describes
-//! those.
+//! Tests the in-place migration: starts servers in the data directories of an etcd cluster that `mokv migrate` has frozen. `tests/fixtures/import/record` describes those directories.
 
 use std::fs;
 

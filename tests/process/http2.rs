@@ -1,4 +1,4 @@
-//! Tests the windows of HTTP/2 frame by frame, as particular clients and proxies depend on them.
+//! Tests HTTP/2 flow control frame by frame, because particular clients and proxies depend on its details.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -32,9 +32,9 @@ const CANCEL: [u8; 4] = [0, 0, 0, 8];
 
 const DEFAULT_WINDOW_BYTES: i64 = 65_535;
 const FRAME_BYTES: usize = 16 << 10;
-/// Enough of a request for the server to see that it is large, and less than any window.
+/// The size of a request's first part: enough for the server to see that the request is large, and less than any flow-control window.
 const START_BYTES: usize = 4_000;
-/// The setting with which a client takes no byte of any response.
+/// The setting INITIAL_WINDOW_SIZE = 0, with which a client accepts no response data.
 const NO_WINDOW: &[u8] = b"\0\x04\0\0\0\0";
 /// `:status: 204` in HPACK.
 const NO_CONTENT: u8 = 0x89;
@@ -53,7 +53,7 @@ async fn plain_uploads_get_their_window_without_a_change_of_the_settings() {
         assert_eq!(client.streams[&id].head, Some(NO_CONTENT));
     }
 
-    // httpx fails if a window shrinks, and Java's client hangs if it grows.
+    // The initial window must never change: httpx fails if it shrinks, and Java's client hangs if it grows.
     assert_eq!(client.first_windows, [DEFAULT_WINDOW_BYTES]);
 }
 
@@ -84,7 +84,7 @@ async fn grpc_is_narrowed_once_and_no_frame_comes_between_two_calls() {
         client.finish(id, rest);
         assert!(!client.streams[&id].body.is_empty(), "{value_bytes} bytes were refused");
 
-        // The first answer may precede what the server writes at the end of that turn.
+        // The response to the first ping may precede other frames of the same event-loop iteration, so ping twice.
         let frames = client.frames;
         client = client.acknowledged();
         client.ping();
@@ -115,8 +115,7 @@ async fn data_after_a_reset_ends_no_connection_and_takes_none_of_its_window() {
     let mut client = Connection::open(&cluster, b"").acknowledged();
     let request = set(100_000);
 
-    // grpc-java resets a call at its deadline, and can then send more of it. A pause of the server makes
-    // those frames meet its own end of the call.
+    // grpc-java resets a call at its deadline, and may then send more data for it. Pause the server, so that these frames arrive just as the server ends the call itself.
     let id = client.call_with("/api.KV/Set", b"\0\x0cgrpc-timeout\x04300m");
     client.send(id, &request[..START_BYTES], 0);
     client.ping();
@@ -127,7 +126,7 @@ async fn data_after_a_reset_ends_no_connection_and_takes_none_of_its_window() {
     cluster.signal(0, Signal::CONT);
     client.until(|client| client.streams[&id].is_reset);
 
-    // These frames are several times the connection's window.
+    // Together, these frames are several times as large as the connection's window.
     for _ in 0..500 {
         let id = client.call("/api.KV/Set");
         client.write(RST_STREAM, 0, id, &CANCEL);
@@ -143,7 +142,7 @@ async fn a_frozen_client_blocks_no_other_at_its_address() {
     let cluster = start(128).await;
     let mut other = Connection::open(&cluster, b"").acknowledged();
 
-    // Its requests fill the address's half of the budget for requests, and of that for waiting ones.
+    // The frozen client's requests fill this IP address's half of the request budget, and of the budget for waiting requests.
     let mut frozen = Connection::open(&cluster, b"").acknowledged();
     frozen.answers_pings = false;
     let request = set(500_000);
@@ -153,7 +152,7 @@ async fn a_frozen_client_blocks_no_other_at_its_address() {
     }
     frozen.ping();
 
-    // Without its own turn, this connection would wait until ticks have ended all those requests.
+    // Without fair queueing among connections, these puts would wait until all requests of the frozen client have timed out.
     let puts = [4_000, 4_000, 1_000_000, 1_000_000].map(|it| (other.call("/api.KV/Set"), set(it)));
     for (id, request) in &puts {
         other.send(*id, &request[..START_BYTES], 0);
@@ -177,7 +176,7 @@ async fn a_proxy_that_stops_at_each_waiting_request_stalls_once() {
     let cluster = start(256).await;
     let mut proxy = Connection::open(&cluster, b"").acknowledged();
 
-    // As HAProxy does, it passes on nothing more until its last request has a window.
+    // Like HAProxy, this proxy forwards nothing more until the server has granted a window to its latest request.
     let request = set(1_000_000);
     let mut ids = Vec::new();
     for _ in 0..30 {
@@ -206,7 +205,7 @@ async fn a_burst_that_blocks_its_proxy_is_refused_beyond_the_free_memory() {
 async fn a_client_that_ignores_its_windows_stays_within_the_budgets() {
     let cluster = start(128).await;
 
-    // No request ends, so each one that is not refused keeps its memory.
+    // No request is ever completed, so each request that is not rejected keeps its memory.
     let mut client = Connection::open(&cluster, b"").acknowledged();
     client.answers_pings = false;
     let request = set(1_000_000);
@@ -219,7 +218,7 @@ async fn a_client_that_ignores_its_windows_stays_within_the_budgets() {
     assert!(refused > 250, "{refused} were refused");
     drop(client);
 
-    // The server cannot send its answers, so it stops asking for messages.
+    // The client grants no window, so the server cannot send its responses, and must stop reading further messages.
     let create = WatchCreateRequest { key: vec![b'k'; 4_000].into(), ..Default::default() };
     let watch = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
     let get = pipeline_call::Request::Get(GetRequest { key: "k".repeat(100), stale: true });
@@ -249,7 +248,7 @@ async fn start(memory_mib: u64) -> Cluster {
     cluster.grow(1).await.patient()
 }
 
-/// Checks that the member has never needed more than the container that the manual asks for.
+/// Checks that the member's peak memory fits in a container of the size that the manual recommends.
 fn assert_fits(cluster: &Cluster, memory_mib: u64) {
     let peak_mib = status_bytes(cluster.nodes[0].id(), "VmHWM:") >> 20;
     println!("the peak is {peak_mib} MiB with a limit of {memory_mib}");
@@ -260,8 +259,7 @@ fn set(value_bytes: usize) -> Bytes {
     framed(&SetRequest { key: "k".into(), value: vec![7; value_bytes].into() }.encode_to_vec())
 }
 
-/// Sends puts of 1 MB as a proxy whose buffer is full: none goes on until each one is granted or
-/// refused. Returns the number that succeed.
+/// Sends puts of 1 MB like a proxy with a full buffer: no put continues until the server has granted a window to each put or rejected it. Returns the number of puts that succeed.
 fn burst_behind_proxy(cluster: &Cluster, puts: usize) -> usize {
     let mut proxy = Connection::open(cluster, b"").acknowledged();
     let request = set(1_000_000);
@@ -280,16 +278,16 @@ fn burst_behind_proxy(cluster: &Cluster, puts: usize) -> usize {
     proxy.streams.values().filter(|stream| !stream.body.is_empty()).count()
 }
 
-/// A client that reads frames only while it waits for something.
+/// A raw HTTP/2 client, which reads frames only while it waits for a condition.
 struct Connection {
     socket: TcpStream,
     window_bytes: i64,
-    /// The first window of a stream, from each SETTINGS of the server.
+    /// The initial stream window from each SETTINGS frame of the server.
     first_windows: Vec<i64>,
     streams: BTreeMap<u32, Stream>,
     /// The number of frames that the server has sent.
     frames: usize,
-    /// The number of its pings that were answered.
+    /// The number of the server's pings that this client has acknowledged.
     pings: usize,
     is_acknowledged: bool,
     is_pinging: bool,
@@ -298,7 +296,7 @@ struct Connection {
 
 #[derive(Default)]
 struct Stream {
-    /// The granted bytes less the sent ones.
+    /// The bytes that the server has granted, minus the bytes sent.
     credit_bytes: i64,
     /// The first byte of the response's header fields.
     head: Option<u8>,
@@ -332,7 +330,7 @@ impl Connection {
         connection
     }
 
-    /// Acknowledges the first SETTINGS, and from now on all others.
+    /// Acknowledges the server's first SETTINGS frame, and from now on every later one.
     fn acknowledged(mut self) -> Connection {
         if !std::mem::replace(&mut self.is_acknowledged, true) {
             self.write(SETTINGS, ACK, 0, b"");
@@ -340,12 +338,12 @@ impl Connection {
         self
     }
 
-    /// Begins a call of gRPC.
+    /// Starts a gRPC call, and returns its stream id.
     fn call(&mut self, path: &str) -> u32 {
         self.call_with(path, b"")
     }
 
-    /// Does the same with further header fields, in HPACK.
+    /// Starts a gRPC call with the extra HPACK-encoded header `fields`, and returns its stream id.
     fn call_with(&mut self, path: &str, fields: &[u8]) -> u32 {
         let path = [&[path.len() as u8], path.as_bytes()].concat();
         self.begin(&[b"\x83\x86\x04", &path[..], b"\x0f\x10\x10application/grpc", fields].concat())
@@ -369,7 +367,7 @@ impl Connection {
         self.first_windows.last().expect("the server has sent one") + self.streams[&id].credit_bytes
     }
 
-    /// Sends bytes whatever the stream's window is, until the server resets it. The last frame has `flags`.
+    /// Sends `bytes` regardless of the stream's window, unless the server resets the stream. The last frame has `flags`.
     fn send(&mut self, id: u32, mut bytes: &[u8], flags: u8) {
         while !self.streams[&id].is_reset {
             let (frame, rest) = bytes.split_at(bytes.len().min(FRAME_BYTES));

@@ -1,5 +1,4 @@
-//! Tests the import of etcd's snapshots. `tests/fixtures/import/record` made them, and has etcd's
-//! answers.
+//! Tests the import of etcd's snapshots. The script `tests/fixtures/import/record` created the snapshots, and recorded etcd's responses for comparison.
 
 use std::fs::{self, File};
 use std::io::Cursor;
@@ -60,7 +59,7 @@ async fn a_file_may_be_gzipped_or_piped_and_is_restored_for_the_owner_of_the_dir
     }
     let mut homeless = cli::command(&format!("snapshot status {gzipped}"));
     cli::run(homeless.env("TMPDIR", dir.path().join("missing")), b"").await.says(1, "(TMPDIR)");
-    // Only root can give the directory away.
+    // Ignore a failure, because only root can change the directory's owner.
     let _ = chown(dir.path(), Some(65532), None);
     snapshot(dir.path(), &format!("restore {gzipped} --data-dir data")).await.ok();
     let owner = |path: &Path| path.metadata().expect("it exists").uid();
@@ -117,7 +116,7 @@ async fn a_key_that_the_last_revision_changed_twice_is_watched_and_outlasts_a_co
 fn a_damaged_meta_page_gives_the_commit_of_the_other_and_a_warning() {
     let mut file = fixture("users-3.7.db");
     file.truncate(file.len() - HASH_BYTES);
-    // Both pages of a snapshot describe one commit.
+    // In a snapshot, both bbolt meta pages describe the same commit, so either one suffices.
     let intact = convert(&file, usize::MAX).expect("it is intact");
     for page in [0, 1] {
         let mut file = file.clone();
@@ -189,7 +188,7 @@ async fn a_bad_file_is_refused_with_its_cause_and_leaves_nothing() {
     let bare = &whole[..whole.len() - HASH_BYTES];
     let flipped = |file: &[u8], at: usize| [&file[..at], &[!file[at]], &file[at + 1..]].concat();
     let zeroed = [&bare[..2 * PAGE_BYTES], &vec![0; bare.len() - 2 * PAGE_BYTES]].concat();
-    // Changes the last byte of a text, on pages that are in use and on free ones.
+    // Replaces the last byte of each occurrence of `text`, both on used pages and on free ones.
     let replaced = |text: &[u8], last: u8| {
         let mut file = bare.to_vec();
         let found = bare.windows(text.len()).enumerate().filter(|(_, it)| *it == text);
@@ -315,7 +314,7 @@ async fn snapshot(dir: &Path, line: &str) -> Ran {
     cli::run(command(&format!("snapshot {line}")).current_dir(dir), b"").await
 }
 
-/// Asserts that both commands refuse the file `db`.
+/// Asserts that both snapshot commands reject the file `db`, with `cause` in their error.
 async fn refused(dir: &Path, flags: &str, cause: &str) {
     for line in ["status db", "restore db --data-dir new/data"] {
         snapshot(dir, &format!("{line}{flags}")).await.says(1, cause);
@@ -323,7 +322,7 @@ async fn refused(dir: &Path, flags: &str, cause: &str) {
     assert_eq!(fs::read_dir(dir).expect("it exists").count(), 1, "{cause}");
 }
 
-/// Returns the login, path and body of each call, and etcd's answer.
+/// Returns the login, path and body of each recorded call, and etcd's response.
 fn recorded(name: &str) -> Vec<(Value, String, Value, Value)> {
     serde_json::from_slice(&fixture(&format!("{name}.json"))).expect("it is a list of calls")
 }
@@ -331,7 +330,7 @@ fn recorded(name: &str) -> Vec<(Value, String, Value, Value)> {
 fn compare(name: &str, cluster: &Cluster) {
     let comparable = |mut answer: Value| {
         answer["header"] = answer["header"]["revision"].take();
-        // Only the gateways before 3.6 repeat the message.
+        // Only the gateways of etcd before 3.6 repeat the message in the field `error`, so ignore that field.
         answer["error"].take();
         answer["TTL"] =
             answer["TTL"].as_str().map(|ttl| ttl.parse::<i64>().is_ok_and(|it| it > 3000)).into();
@@ -341,7 +340,7 @@ fn compare(name: &str, cluster: &Cluster) {
         answer
     };
     let calls = recorded(name);
-    // The script has compacted etcd before its questions.
+    // The recording script compacted etcd before it made the calls, so do the same here.
     if name != "repeated" {
         let compaction = json!({ "revision": calls[0].2["revision"] });
         call(&cluster.nodes[0].rpc_addr, &calls[0].0, "kv/compaction", &compaction);

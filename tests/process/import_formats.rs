@@ -1,4 +1,4 @@
-//! Tests what `mokv import` makes of leased lines and of the files of other programs, and follows its advice.
+//! Tests how `mokv import` handles leased keys and the files of other programs, and that the commands in its error messages work.
 
 use std::time::Duration;
 
@@ -76,7 +76,7 @@ async fn each_advised_conversion_gives_the_meant_value() {
     let addr = &cluster.nodes[0].rpc_addr;
     let pair = r#"{"key":"aw==","mod_revision":2,"value":"dg=="}"#;
 
-    // The number selects one of the commands in the error.
+    // `choice` selects one of the commands that the error message suggests.
     for (input, choice, value) in [
         (pair, 0, &b"v"[..]),
         (&format!("[{pair}]"), 0, b"v"),

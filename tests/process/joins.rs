@@ -1,4 +1,4 @@
-//! Tests which servers a cluster with access control admits, and when an empty server founds no cluster.
+//! Tests which servers a cluster with access control admits, and when an empty server must not bootstrap a cluster.
 
 use std::fs;
 use std::path::Path;
@@ -14,7 +14,7 @@ use rustix::process::Signal;
 
 const SECRET: &str = "the-secret-value";
 
-/// Starts members as the Go program's users do: the first has `bootstrap` and no seeds. They get a secret.
+/// Starts a cluster in which only the first member has `bootstrap`, and no seeds, as users of the earlier Go implementation do. Then writes `SECRET` and enables access control.
 async fn guarded(size: usize, settings: &str) -> Cluster {
     let (cluster, addr) = auth::start(size, settings).await;
     cli::at(&addr, &format!("set secret {SECRET}")).await.ok();
@@ -49,7 +49,7 @@ fn has_secret(dir: &Path) -> bool {
     contents.any(|bytes| String::from_utf8_lossy(&bytes).contains(SECRET))
 }
 
-/// Makes these members the seeds of another, and keeps its other settings.
+/// Sets the seeds of member `number` to the members in `seeds`, and keeps its other settings.
 fn set_seeds(cluster: &Cluster, number: usize, seeds: &[usize], more: &str) {
     let path = &cluster.nodes[number].config;
     let config = fs::read_to_string(path).expect("it was written");
@@ -72,14 +72,14 @@ async fn a_new_server_gets_no_keys_until_root_adds_it() {
     let peer = cluster.nodes[new].gossip_addr.clone();
     let (add, cancel) = (format!("member add {peer}"), format!("member add {peer} --cancel"));
 
-    // A script may repeat the command.
+    // The command is idempotent, because a script may repeat it.
     as_root(&addr, &add).await.ok();
     as_root(&addr, &add).await.ok();
     as_root(&addr, &cancel).await.ok();
     as_root(&addr, &cancel).await.says(FAILED, "no `member add` has named");
     assert_ne!(cli::at(&addr, &format!("{add} --user alice:{PASSWORD}")).await.code, Some(0));
 
-    // It learns of the refusal although its only seed is a follower.
+    // The new server must learn why it is rejected, although its only seed is a follower.
     set_seeds(&cluster, new, &[1 - leader], "");
     cluster.start_node(new);
     let remedy = format!("`mokv {add}`");
@@ -204,7 +204,7 @@ async fn servers_that_all_have_bootstrap_and_seeds_found_one_cluster() {
     cluster.wait_for_voters(&all).await;
 }
 
-/// Returns the flags that remain when a tool drops the `--initial-*` ones of `b`.
+/// Returns the flags of the server `b` without the `--initial-*` flags, which some tools drop after the first start.
 fn remaining_flags(site: &Site) -> String {
     format!("--listen-client-urls http://{} --listen-peer-urls {}", site.addr('b'), url('b'))
 }

@@ -1,4 +1,4 @@
-//! Tests the log at trace level: one line per event, and no keys or values of clients.
+//! Tests the server's log at trace level: each event is one line, and no line contains a client's keys or values.
 
 use std::fs;
 
@@ -70,7 +70,7 @@ async fn handle_secrets(cluster: &mut Cluster) {
     wire::call(&cluster.nodes[1].rpc_addr, "/api.KV/Delete", &delete).await.expect("it answers");
 }
 
-/// Returns the beginning of a secret as text, and as the numbers that a `Vec<u8>` prints.
+/// Returns the forms in which the start of a secret could appear in a log: as text, and as the numbers that a `Vec<u8>` prints.
 fn disguises(secret: &str) -> [String; 2] {
     let start = &secret[..7];
     let numbers = format!("{:?}", start.as_bytes());

@@ -1,4 +1,4 @@
-//! Tests that the conditions of a machine neither end a member nor make it lose data.
+//! Tests that unusual conditions on a machine, such as resource limits or odd file systems, neither crash a member nor make it lose data.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -75,7 +75,7 @@ async fn a_closed_full_or_stuck_log_neither_ends_nor_blocks_a_server() {
         let node = &cluster.nodes[0];
         let server = start(node, &["sh"], "exec \"$@\" --log-level=debug", log).await;
         poll::until("dropped lines are counted", READY_LIMIT, async || {
-            // Each of these connections is logged.
+            // The server logs each of these connections, which fills the log.
             for _ in 0..500 {
                 drop(std::net::TcpStream::connect(&node.gossip_addr).expect("it listens"));
             }
@@ -101,7 +101,7 @@ async fn a_member_whose_files_are_gone_stops_and_says_why() {
         let status = poll::until_exit(&mut cluster.take_process(number), STOP_LIMIT).await;
         assert_eq!(status.code(), Some(74));
         let output = cluster.nodes[number].output();
-        // The second cause is that of a member that was creating a file at that moment.
+        // The second message appears if the member was just creating a file.
         let causes = ["was deleted, moved or replaced", "No such file or directory"];
         assert!(causes.iter().any(|cause| output.contains(cause)), "{output}");
         assert!(output.contains("may have lost writes that it acknowledged"), "{output}");
@@ -263,8 +263,7 @@ async fn doctor_fails_on_a_filesystem_that_takes_no_data() {
 #[tokio::test]
 async fn a_leader_on_large_sectors_of_an_odd_device_sends_its_snapshot() {
     skip::unless!(skip::root(), skip::succeeds("loop devices", "losetup --find; mkfs.ext4 -V"));
-    // The loop device is detached with its mount. In the mock of sysfs, minor 0 has no queue, as
-    // when it is a partition.
+    // Unmounting detaches the loop device. In the mock of sysfs, minor device 0 has no `queue` directory, like a partition.
     let script = r#"
         truncate --size=400M "$DATA.img"
         mkfs.ext4 -q -b 4096 "$DATA.img"

@@ -1,4 +1,4 @@
-//! Tests changes of the members under load.
+//! Tests membership changes under load.
 
 use std::assert_matches;
 use std::fs;
@@ -23,7 +23,7 @@ const WRITERS: usize = 16;
 const READERS: usize = 8;
 /// The writes that must succeed between two changes.
 const ACKS: usize = 300;
-/// gRPC's status code.
+/// The gRPC status code UNAVAILABLE.
 const UNAVAILABLE: u32 = 14;
 
 #[tokio::test]
@@ -48,7 +48,7 @@ async fn three_members_become_five_and_three_again_under_load() {
         let addr = cluster.nodes[number].rpc_addr.clone();
         client.leave(&addr, false).await.expect("a member can leave");
         let mut process = cluster.take_process(number);
-        // A kubelet sends SIGTERM after the preStop hook. It is the first signal to the process.
+        // A kubelet sends SIGTERM after the preStop hook. It is the first signal that the process gets, so the exit must still be graceful.
         process.signal(Signal::TERM);
         let status = poll::until_exit(&mut process, STOP_LIMIT).await;
         assert!(status.success(), "node-{number} left with {status}:\n{}", process.output());
@@ -89,7 +89,7 @@ async fn a_first_member_that_left_creates_no_second_cluster_and_can_join_again()
     let addr = cluster.nodes[0].rpc_addr.clone();
     cluster.client().leave(&addr, true).await.expect("a member can leave");
     assert!(poll::until_exit(&mut cluster.take_process(0), STOP_LIMIT).await.success());
-    // The others have it as their seed, and would invite it.
+    // Kill the other members. They have the first one as their seed, and would contact it and make it join.
     cluster.kill_all();
 
     for start in 1..=3 {
@@ -163,7 +163,7 @@ async fn a_restarted_member_reports_its_data_only_once_it_has_caught_up() {
     });
     assert_eq!(revision(first.await), Some(2));
 
-    // It has caught up, so it needs no leader any more.
+    // Once the member has caught up, it keeps reporting its data even without a leader.
     cluster.kill(1);
     poll::until("it knows no leader", READY_LIMIT, async || {
         let status = cluster.status(0).await.expect("it answers");

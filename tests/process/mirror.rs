@@ -1,4 +1,4 @@
-//! Tests `mokv mirror` between two clusters. Its unit tests have the random faults, and `make move` has etcd.
+//! Tests `mokv mirror` between two mökv clusters. The mirror's unit tests cover random faults, and `make move` covers etcd.
 
 use std::fs;
 use std::time::Duration;
@@ -44,7 +44,7 @@ async fn start(source: &Cluster, target: &Cluster, flags: &str) -> Process {
     mirror
 }
 
-/// Returns the exit code and the messages.
+/// Waits until the mirror exits, and returns its exit code and output.
 async fn ended(mut mirror: Process) -> Ran {
     let code = poll::until_exit(&mut mirror, READY_LIMIT).await.code();
     Ran { code, stdout: String::new(), stderr: mirror.output() }
@@ -208,7 +208,7 @@ async fn neither_an_emptied_target_nor_a_source_that_has_lost_its_keys_and_histo
     target.start_node(0);
     ended(mirror).await.says(FAILED, "the target: the cluster has gone back or was replaced");
 
-    // The mirror's connection must not have the deletes in its buffer.
+    // Pause the mirror and restart the source to break the connection. Otherwise the deletes would reach the mirror through its socket buffer.
     let mut mirror = start(&source, &target, "app/").await;
     mirror.signal(Signal::STOP);
     source.kill(0);

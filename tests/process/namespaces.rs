@@ -19,7 +19,7 @@ fn namespaces() -> skip::Requirement {
     skip::succeeds("PID namespaces", &format!("{UNSHARE} true"))
 }
 
-/// A shell script that has the program in `$MOKV` and a server in `$MOKV_ENDPOINTS`.
+/// A running shell script. `$MOKV` has the path of the executable, and `$MOKV_ENDPOINTS` the address of a server.
 struct Script {
     child: Child,
     lines: Lines<BufReader<ChildStdout>>,
@@ -53,7 +53,7 @@ impl Script {
         stdin.write_all(keys.as_bytes()).await.expect("it reads");
     }
 
-    /// Signals PID 1. Returns its exit code.
+    /// Sends `signal` to PID 1 of the namespace, and returns its exit code.
     async fn stop(self, signal: Signal) -> Option<i32> {
         let parent = format!("\nPPid:\t{}\n", self.child.id().expect("it runs"));
         let init = fs::read_dir("/proc").expect("it is mounted").flatten().find_map(|process| {
@@ -92,7 +92,7 @@ async fn signals_end_a_command_that_is_pid_1() {
 async fn a_lock_that_is_pid_1_collects_orphans() {
     skip::unless!(namespaces());
     let cluster = Cluster::start(1).await;
-    // A process that has ended keeps its directory until it is collected.
+    // A process that has exited keeps its directory in `/proc` until it is reaped.
     let command = "id=$(sleep 60 >/dev/null & echo $!); kill $id; \
                    while test -e /proc/$id; do sleep 0.01; done; exit 7";
     let script = Script::as_init(&cluster, &format!("lock l -- sh -c '{command}'"));
@@ -158,8 +158,7 @@ async fn a_keystroke_reaches_the_command_of_a_watch_once_and_ends_the_watch() {
     let cluster = Cluster::start(1).await;
     cluster.client().set("k", "v").await.expect("the server serves");
 
-    // Two signals that arrive together merge. So the watch is stopped until the command has handled
-    // the terminal's signal. It then forwards SIGINT and SIGQUIT before SIGUSR1.
+    // Two signals that arrive together merge, which would hide a duplicate. So the watch is stopped until the command has handled the terminal's signal. The watch then forwards SIGINT and SIGQUIT before SIGUSR1.
     let command = r#"count=0; trap 'count=$((count + 1))' INT QUIT; trap 'is_done=1' USR1
         kill -STOP $PPID; read line </dev/tty; echo "command: $line"
         until [ $count = 1 ]; do sleep 0.01; done; kill -USR1 $PPID; kill -CONT $PPID

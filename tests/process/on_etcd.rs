@@ -1,4 +1,4 @@
-//! Runs the commands for keys on etcd 3.7 and 3.4, and behind their gRPC proxies. `make archive` provides those programs.
+//! Runs the `mokv` commands for keys against etcd 3.7 and 3.4, directly and through etcd's gRPC proxy. `make archive` provides those programs.
 
 use std::path::Path;
 use std::process::Command;
@@ -10,7 +10,7 @@ use mokv_test_support::poll::{self, ensure};
 use mokv_test_support::ports::free_ports;
 use mokv_test_support::process::Process;
 
-/// The variables that name the programs.
+/// The environment variables that have the paths of the etcd executables.
 const RELEASES: [&str; 2] = ["ETCD", "ETCD_3_4"];
 
 /// Starts a release of etcd, and waits until it serves at `addr`.
@@ -68,7 +68,7 @@ async fn use_keys(addr: &str, prefix: &str) {
     assert_eq!(run("list @").await.ok(), format!("{prefix}a\t2\n"));
     assert_eq!(run("get @a --stale").await.ok(), "2");
 
-    // The last revision has changed none of these keys.
+    // The cluster's latest revision changed none of these keys, so the commands must end without an event at that revision.
     for (line, count) in [("history @a", 2), ("history @b", 2), ("undo --list --prefix @", 4)] {
         assert_eq!(run(line).await.ok().lines().count(), count, "{line} with {prefix}");
     }
@@ -80,7 +80,7 @@ async fn use_keys(addr: &str, prefix: &str) {
     let deleted = client.delete("other").await.expect("it serves");
     assert_eq!((deleted.revision, deleted.had_value), (put + 1, true));
 
-    // The compacted revision has no event left.
+    // Compact at the delete, so that the compacted revision has no event left.
     client.compact(deleted.revision).await.expect("it serves");
     assert_eq!(run("history @a").await.ok().lines().count(), 1, "{prefix}");
     run("history @b").await.says(3, "no version");

@@ -1,4 +1,4 @@
-//! A server listens at each address of its name, also when they change.
+//! Tests that a server listens at each IP address of its host name, also when those addresses change.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -16,7 +16,7 @@ const UNSHARE: &str = "unshare --map-root-user --mount --net";
 /// The sockets of a server with the default ports, for each of its addresses.
 const SOCKETS: [(&str, u16); 4] = [("tcp", 8400), ("tcp", 8401), ("udp", 8401), ("tcp", 4000)];
 
-/// A network namespace, with the names in the file `hosts` of a machine.
+/// A network namespace in which host names are resolved from the machine's `hosts` file.
 struct Network<'a> {
     machine: &'a Machine,
     holder: Process,
@@ -39,12 +39,12 @@ impl Network<'_> {
         command.args(["--user", "--mount", "--net", "--preserve-credentials", "--wd", "--target"]);
         command.arg(self.holder.id().to_string()).args(["sh", "-ec", script]);
         command.arg(fs::canonicalize(mokv()).expect("it exists"));
-        // Otherwise glibc may return only the first line of a name.
+        // Without `RESOLV_MULTI`, glibc may return only the first line that matches a name.
         command.env("RESOLV_MULTI", "on").env_remove("MOKV_BINARY");
         command
     }
 
-    /// Runs a script that has `mokv` in `$0`, and returns its output.
+    /// Runs a shell script in the namespace, with the path of `mokv` in `$0`, and returns its output.
     fn run(&self, script: &str) -> String {
         let output = self.command(script).output().expect("nsenter can be started");
         assert!(output.status.success(), "{script}: {output:?}");
@@ -177,7 +177,7 @@ async fn a_server_with_the_name_of_debian_adds_the_private_address_that_routes_t
     let _server = network.serve(&flags("10.0.0.2"));
     network.until_listening(&["127.0.1.1", "10.0.0.1"]).await;
 
-    // The machine gets another lease.
+    // Simulate a new DHCP lease with another address.
     network.run("ip address del 10.0.0.1/32 dev lo");
     connect("10.0.0.7", "10.0.0.0/24");
     network.until_listening(&["127.0.1.1", "10.0.0.7"]).await;
@@ -199,7 +199,7 @@ async fn a_member_without_seeds_stays_apart_while_it_can_only_bind_its_address()
     );
     until_ready(&second).await;
 
-    // From here on, its directory and its settings are those of a copy on another machine.
+    // Once the address is removed, the member looks like a copy of its directory on another machine.
     drop(original);
     network.run("ip address del 10.0.0.1/32 dev lo");
     let report = network.run(&format!("\"$0\" doctor {first} || true"));
@@ -210,10 +210,10 @@ async fn a_member_without_seeds_stays_apart_while_it_can_only_bind_its_address()
     let servers = network.run("\"$0\" servers --endpoints 127.0.0.1:8400 2>&1 || true");
     assert!(!servers.contains("10.0.0."), "{servers}");
 
-    // A member whose address does lead to it needs no seed.
+    // Once the machine has the advertised address again, the member rejoins without a seed.
     network.run("ip address add 10.0.0.1 dev lo");
 
-    // It may restart for that address, which would cut a write off.
+    // Poll, because the member may restart to use that address, which would abort a write.
     poll::until("it takes a write", READY_LIMIT, async || {
         let said = network.run("\"$0\" set key value --endpoints 10.0.0.1:8400 2>&1 || true");
         ensure(said.trim_end().ends_with("OK"), said)
@@ -235,7 +235,7 @@ async fn a_member_without_seeds_stays_apart_while_its_name_is_only_that_of_debia
     until_ready(&both[1]).await;
     network.run("\"$0\" set key value --timeout 30s");
 
-    // A clone of its machine would look the same.
+    // The restarted member cannot be told apart from a clone of its machine, so it must not contact its peer.
     drop(both);
     let _first = network.serve(first);
     let servers = poll::until("it answers", READY_LIMIT, async || {
@@ -265,12 +265,12 @@ async fn a_running_member_follows_its_name_to_other_addresses() {
     until_ready(&servers[1]).await;
     network.until_listening(&["10.0.0.1", "10.0.0.2", "[fd00::1]"]).await;
 
-    // An address of the name reaches the machine late, and the other name leaves DNS.
+    // The machine gets one of its name's addresses only later, and the other member's name disappears from DNS.
     network.set_names("10.0.0.2 n2\nfd00::2 n2\n");
     network.run("ip address add fd00::2 dev lo");
     network.until_listening(&["10.0.0.1", "10.0.0.2", "[fd00::1]", "[fd00::2]"]).await;
 
-    // The first member moves. Only the sockets of its start stay at an address that is gone.
+    // The first member moves to a new address. At the removed addresses, it keeps only the sockets that it opened at its start.
     network.run("ip address add 10.0.0.3 dev lo; for ip in 10.0.0.1/32 fd00::1; do ip address del $ip dev lo; done");
     network.set_names("10.0.0.3 n1\n10.0.0.2 n2\nfd00::2 n2\n");
     network.until_listening(&["10.0.0.1", "10.0.0.2", "10.0.0.3", "[fd00::2]"]).await;

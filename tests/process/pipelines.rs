@@ -15,7 +15,7 @@ use mokv_test_support::skip;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::task::JoinSet;
 
-/// Writes a key in concurrent calls, and returns their results without repeats.
+/// Writes a key in concurrent calls, and returns the distinct results.
 async fn burst(client: &Client, key: &'static str) -> Vec<&'static str> {
     let set = |client: Client| async move {
         match client.set(key, "v").await {

@@ -1,4 +1,4 @@
-//! Tests non-voters, a standby that takes over, and machines that replace others.
+//! Tests non-voters, the forced recovery from a standby, and new servers that replace dead members.
 
 use std::fs;
 use std::sync::{Arc, Mutex};
@@ -68,7 +68,7 @@ async fn a_forced_standby_has_all_that_it_applied_and_fences_the_voters() {
     fs::write(config, fs::read_to_string(config).unwrap() + "force-new-cluster: true\n").unwrap();
     cluster.start_node(3);
 
-    // The other non-voter has kept running. The voters return once it is fenced.
+    // The other non-voter has kept running, and must be fenced first. Then the old voters restart, and must be fenced too.
     for former in [4, 0, 1, 2] {
         if former == 0 {
             (0..3).for_each(|voter| cluster.start_node(voter));

@@ -1,4 +1,4 @@
-//! Tests the quotas of prefixes and the users of leases, as an operator and a team meet them.
+//! Tests prefix quotas and lease owners, from the view of an operator and of a team that uses the cluster.
 
 use std::fs;
 
@@ -120,7 +120,7 @@ async fn a_full_prefix_refuses_only_its_own_puts_and_shows_in_du_and_the_metrics
     let client = cluster.client();
     client.set("ads/1", vec![0; 767]).await.expect("it fits");
 
-    // Calls that are open together share a pipeline, and a group of writes.
+    // Concurrent calls share a pipeline and a write group, in which only the put over the quota may fail.
     let set = |key| client.set(key, vec![0; 200]);
     let (first, refused, last) = tokio::join!(set("shop/1"), set("ads/2"), set("other"));
     assert!(first.is_ok() && last.is_ok(), "{first:?}, {last:?}");

@@ -1,4 +1,4 @@
-//! etcd's ways to recover a cluster, and backups in its format.
+//! Tests etcd's procedures for recovering a cluster, and backups in etcd's format.
 
 use std::fs;
 use std::process::Command;
@@ -38,7 +38,7 @@ async fn what_etcdutl_has_restored_is_taken_over_by_a_majority_and_stays() {
     site.unpack_etcdutl();
     let database = site.dir('a').join("member/snap/db");
     let before = fs::read(&database).expect("it was unpacked");
-    // The members are in the files.
+    // The flags list only `a`. The server must take the other members from the restored files.
     site.start('a', "a", "");
     until_logged(&site.servers[&'a'], "waiting for a majority").await;
     "bc".chars().for_each(|name| site.start(name, "abc", ""));
@@ -51,7 +51,7 @@ async fn what_etcdutl_has_restored_is_taken_over_by_a_majority_and_stays() {
     let outdated = fs::read(database.with_extension("outdated")).expect("it stays");
     assert!(outdated == before && !database.exists(), "no backup script finds it");
 
-    // An operator of etcd replaces only `member`.
+    // An etcd operator restores by replacing only the `member` directory.
     site.servers.clear();
     "abc"
         .chars()
@@ -77,7 +77,7 @@ async fn what_etcdutl_has_bumped_rises_to_the_clock_once() {
     let first = revision(&site, 'a');
     assert!((earliest..=revision_by_clock()).contains(&first), "{first}");
 
-    // The clock of a later start gives a higher number, which the cluster must not take.
+    // These members start later, so their clocks would give a higher revision. The cluster must keep the first one.
     "ca".chars().for_each(|name| site.start(name, "abc", ""));
     site.until_voters("abc").await;
     for name in "abc".chars() {
@@ -147,7 +147,7 @@ async fn the_tools_of_etcd_copy_roll_back_and_empty_a_member_by_its_folder() {
     site.until_ready("a").await;
     assert!(site.get('a', "key", 0).is_empty() && cluster_id(&site, 'a') != former);
 
-    // A supervisor has started the server between `rm` and `mv`.
+    // A supervisor has restarted the server between `rm` and `mv`, so `mv` puts the backup inside a new `member` directory.
     shell(&mut site, "mkdir -p member/snap; touch member/snap/db; mv member a.etcd/member");
     assert!(site.until_exit('a').await.1.contains("one folder too deep"));
 }
@@ -159,7 +159,7 @@ async fn a_new_cluster_is_forced_once_and_never_beside_a_working_one() {
     ["old", "new"].into_iter().for_each(|value| site.put('a', "kept", value));
     let former = cluster_id(&site, 'a');
 
-    // A member may answer a write before its own disk has it. A clean stop stores it.
+    // A member may acknowledge a committed write before its own disk has it. Stop it cleanly, so that the write is stored.
     site.servers.get_mut(&'a').expect("it runs").signal(Signal::TERM);
     site.until_exit('a').await;
     site.start('a', "a", FORCE);
@@ -254,7 +254,7 @@ async fn a_directory_at_a_new_address_stays_apart_until_member_update_names_it()
 async fn both_formats_have_history_leases_and_users_and_convert_into_each_other() {
     let mut site = Site::found("a", "--bcrypt-cost 4").await;
     site.ok('a', "lease/grant", &json!({ "ID": -7, "TTL": 1000 }));
-    // The keys from before the compaction are not in the order of their revisions.
+    // Write the keys in descending order, so that the order of the compacted keys differs from the order of their revisions.
     (0..3000).rev().step_by(100).for_each(|first| {
         let put = |n| json!({ "request_put": { "key": base64(format!("k{}", first - n)), "value": "dg==" } });
         site.ok('a', "kv/txn", &json!({ "success": Vec::from_iter((0..100).map(put)) }));
@@ -316,7 +316,7 @@ async fn a_restore_keeps_the_newest_history_that_fits() {
         site.until_ready("b").await;
         let kept =
             Vec::from_iter((2..50).filter(|revision| site.get('b', "key", *revision) != COMPACTED));
-        // Three quarters of the limit hold fifteen values.
+        // The history may use three quarters of the memory limit, which is enough for fifteen values.
         assert_eq!(kept, Vec::from_iter(35..50), "{file}");
         assert!(site.get('b', "key", 35).trim_start().starts_with("35 "));
     }

@@ -1,4 +1,4 @@
-//! Tests the memory and disk space of the log, and a full disk.
+//! Tests how much memory and disk space the log uses, and the behaviour on a full disk.
 
 use std::fs;
 use std::ops::Range;
@@ -15,13 +15,13 @@ use rustix::process::Signal;
 
 /// The number of writes of one client, each in its own log entry.
 const WRITES: u64 = 20_000;
-/// The size of such an entry: 32 bytes of header, 7 of the command, 1 of the key, 8 of the value.
+/// The size of the log entry of one write: 32 bytes of header, 7 of the command, 1 of the key, 8 of the value.
 const RECORD_BYTES: u64 = 48;
 
 #[tokio::test]
 async fn small_writes_take_at_most_twice_the_size_of_their_records() {
     let mut cluster = Cluster::empty();
-    // Overwritten values are not measured here.
+    // Keep little history, so that overwritten values do not count in the measurement.
     cluster.settings = "history-bytes: 100000\n".to_owned();
     let cluster = cluster.grow(3).await;
     let client = cluster.client();
@@ -45,7 +45,7 @@ async fn small_writes_take_at_most_twice_the_size_of_their_records() {
 
 /// The space for each server: enough for the first two segments of the log, not for a third.
 const VOLUME_MIB: u64 = 80;
-/// The size of another file on the volume, which is not the server's.
+/// The size of an unrelated file that takes up space on the volume.
 const BALLAST_MIB: u64 = 32;
 
 #[tokio::test]
@@ -92,7 +92,7 @@ async fn a_member_starts_on_a_disk_without_a_free_block() {
     client.set("key", "value").await.expect("the volume has room for it");
     cluster.stop(number, Signal::TERM).await;
 
-    // XFS does not give a file the block back that it has just freed, but tmpfs does.
+    // Free the server's blocks in advance and fill the volume, to mimic XFS. Unlike tmpfs, XFS does not give a file back a block that it has just freed.
     fs::write(volume.path("LOCK"), "").expect("that frees a block");
     fs::remove_file(volume.path("log-end")).expect("it is there");
     fs::write(volume.path("ballast"), vec![1; 40 << 20]).expect_err("it fills the volume");
@@ -116,7 +116,7 @@ async fn delete(client: &Client, keys: Range<u64>) {
 
 async fn write(client: &Client, count: u64) {
     for _ in 0..count {
-        // On a busy machine the leader may change. The failed write may still be applied.
+        // Retry, because on a busy machine the leader may change. A failed write may still be applied.
         while client.set("k", "8 bytes.").await.is_err() {}
     }
 }

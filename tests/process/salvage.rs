@@ -1,4 +1,4 @@
-//! Tests the way from a damaged last copy to a running cluster.
+//! Tests salvage: recovering a running cluster from its last copy of the data when that copy is corrupt.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;

@@ -89,7 +89,7 @@ async fn a_server_that_was_removed_while_it_was_dead_comes_back_as_a_new_one() {
 async fn listeners_may_bind_another_address_than_the_one_to_dial() {
     let mut cluster = told_the_same(2, "bootstrap-expect: 2\nlisten-ip: 0.0.0.0\n");
     for number in [0, 1] {
-        // Both are dialed at an address that is not the one they bind.
+        // Both servers are dialed at another address than the one that they bind.
         let path = &cluster.nodes[number].config;
         let config = fs::read_to_string(path).expect("it was written");
         fs::write(path, config.replace("127.0.0.1", "127.0.0.2")).expect("it can be written");
@@ -101,7 +101,7 @@ async fn listeners_may_bind_another_address_than_the_one_to_dial() {
     assert!(servers.iter().all(|server| server.rpc_addr.starts_with("127.0.0.2:")), "{servers:?}");
 }
 
-/// Returns members that do not run yet. All join through all members and have `more` options.
+/// Returns servers that are not started yet. Each has all of them as its seeds, and the extra settings `more`.
 fn told_the_same(size: usize, more: &str) -> Cluster {
     let mut cluster = Cluster::empty();
     for _ in 0..size {

@@ -1,4 +1,4 @@
-//! Tests that a member which cannot serve says so to every probe, and sends its clients to the others.
+//! Tests that a member which cannot serve fails every health probe, and rejects calls so that clients try another member.
 
 use std::fs;
 
@@ -11,9 +11,9 @@ use mokv_test_support::site::{Site, base64};
 use mokv_test_support::{cli, skip};
 use serde_json::{Value, json};
 
-/// The message on which etcd's Go client repeats any call on another endpoint.
+/// The error message that makes etcd's Go client retry any call on another endpoint.
 const ELSEWHERE: &str = "there is no connection available";
-/// Room for two segments of the log.
+/// Enough space for two log segments.
 const VOLUME_MIB: u64 = 80;
 
 fn post(addr: &str, path: &str, body: &Value) -> String {
@@ -22,7 +22,7 @@ fn post(addr: &str, path: &str, body: &Value) -> String {
     response.as_mut().expect("it answers").body_mut().read_to_string().expect("it is text")
 }
 
-/// Checks the answers of a member that sends its clients away.
+/// Checks that a member rejects calls and fails probes, with `reason` as the cause.
 async fn sends_away(addr: &str, reason: &str) {
     let key = json!({ "key": base64("k") });
     let calls = [

@@ -1,4 +1,4 @@
-//! Shows the effect of the settings that no other module needs, and checks that each setting has a test.
+//! Tests the effect of each setting that no other test module covers, and checks that every setting has a test.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -15,7 +15,7 @@ use mokv_test_support::process::Process;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-/// A cluster of one.
+/// A single-member cluster.
 struct Server {
     process: Process,
     port: u16,
@@ -53,7 +53,7 @@ impl Server {
 
 fn rest(mut socket: TcpStream) -> String {
     let mut rest = String::new();
-    // A reset also ends it.
+    // Ignore errors, because the server may end the response by resetting the connection.
     let _ = socket.read_to_string(&mut rest);
     rest
 }
@@ -142,7 +142,7 @@ async fn idle_watches_are_notified_and_idle_tokens_end() {
     };
     let is_valid = |header: &str| server.post("kv/txn", header, &json!({}))["header"].is_object();
     assert!(is_valid(&log_in()));
-    // Each use would extend a token, so each is used once.
+    // Each use extends a token's lifetime, so every poll uses another token.
     let mut tokens = Vec::from_iter((0..20).map(|_| log_in()));
     let began = Instant::now();
     poll::until("a token has ended", READY_LIMIT, async || {
@@ -154,7 +154,7 @@ async fn idle_watches_are_notified_and_idle_tokens_end() {
 
 #[tokio::test]
 async fn a_quota_refuses_values_and_shows_in_the_status() {
-    // Each executor limits its own log lines.
+    // Use one executor, because each executor rate-limits its log lines separately.
     let server = Server::start("--quota-bytes 35000 --shards 1").await;
     assert_eq!(
         server.post("maintenance/status", "Host: localhost", &json!({}))["dbSizeQuota"],
@@ -189,7 +189,7 @@ async fn a_silent_client_is_pinged_and_closed_by_the_keepalive_settings() {
     let mut socket = TcpStream::connect(("127.0.0.1", server.port)).expect("it listens");
     socket.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").expect("it reads");
 
-    // By default, the ping alone takes 30 s.
+    // With the default settings, even the ping would come only after 30 s.
     let mut received = Vec::new();
     socket.set_read_timeout(Some(Duration::from_secs(28))).expect("a timeout");
     socket.read_to_end(&mut received).expect("the server closes");

@@ -12,9 +12,9 @@ use mokv_test_support::{grpc, poll};
 use rustix::process::Signal;
 use tokio::net::TcpStream;
 
-/// Far below the ten seconds that a draining server gives its clients.
+/// The time limit for an exit that does not wait for clients. It is far below the drain timeout of ten seconds.
 const AT_ONCE: Duration = Duration::from_secs(2);
-/// An election after a timeout takes longer than this, a transfer of leadership less.
+/// The time limit for a new leader. A leadership transfer is faster than this, and an election after a timeout is slower.
 const HANDED_OVER_LIMIT: Duration = Duration::from_millis(500);
 
 #[tokio::test]
@@ -56,7 +56,7 @@ async fn a_server_without_a_terminal_ignores_sighup() {
 async fn a_transfer_of_leadership_is_answered_when_the_member_leads() {
     let cluster = Cluster::start(3).await;
     for (number, node) in cluster.nodes.iter().enumerate() {
-        // The second time, it leads already.
+        // The second transfer targets a member that is already the leader, and must also succeed.
         for _ in 0..2 {
             cluster.client().transfer_leadership(&node.name).await.expect("all members vote");
             let status = cluster.status(number).await.expect("it runs");
@@ -102,7 +102,7 @@ async fn the_second_signal_ends_a_server_that_waits_for_its_clients() {
     drop(stalled);
 }
 
-/// Returns a connection with a list whose first flow-control window is never released.
+/// Starts a list call whose client never releases its flow-control window, so that the response stalls.
 async fn stalled_list(addr: &str) -> (h2::RecvStream, tokio::task::JoinHandle<()>) {
     let socket = TcpStream::connect(addr).await.expect("the server listens");
     let (sender, connection) = h2::client::handshake(socket).await.expect("it speaks HTTP/2");

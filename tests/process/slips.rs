@@ -1,4 +1,4 @@
-//! Tests that a slip with a command for keys destroys nothing, and that a failure does not exit with 0.
+//! Tests that a mistyped command destroys no keys, and that a failed command never exits with 0.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -25,7 +25,7 @@ async fn run(cluster: &Cluster, line: &str, input: &str) -> Ran {
     cli::run(&mut command(cluster, line), input.as_bytes()).await
 }
 
-/// Runs the command that a refusal has printed, in a shell without variables.
+/// Runs the command that an error message suggests, in a shell without environment variables.
 async fn follow_advice(refused: &Ran) {
     let advice = refused.stderr.split('`').nth(1).expect(&refused.stderr);
     let script = format!(r#"mokv() {{ "$MOKV" "$@"; }}; echo y | {advice}"#);
@@ -41,7 +41,7 @@ async fn a_slip_changes_nothing_and_the_printed_command_does_it_on_purpose() {
         run(cluster, &format!("set {key} v"), "").await.ok();
     }
 
-    // Two spaces are the empty word of an unset variable.
+    // Two consecutive spaces stand for an empty argument, as an unset shell variable would produce.
     for (slip, after_advice) in [
         ("set b", "app/item\tv\nb\t\nitem\tv\n"),
         ("set item - --if-revision 4 --ttl 1h", "app/item\tv\nb\t\nitem\t\n"),
@@ -150,7 +150,7 @@ async fn an_import_grants_one_lease_for_each_exported_one() {
             client.revoke(id).await.unwrap();
         }
 
-        // The repetition grants no further lease.
+        // Import twice. The second import must not grant any more leases.
         for _ in 0..2 {
             run(cluster, import, &lines).await.ok();
         }

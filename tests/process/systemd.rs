@@ -1,5 +1,4 @@
-//! Tests servers and archivers in the surroundings that systemd gives them: read-only and private directories,
-//! a filter of system calls, and the journal. The tests make these themselves, and need no systemd.
+//! Tests servers and archivers in the environment that systemd gives them: read-only and private directories, a system call filter, and the journal. The tests set these up themselves, so they need no systemd.
 
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
@@ -39,7 +38,7 @@ const HARDENED: [i64; 17] = [
     libc::SYS_setresuid,
     libc::SYS_setuid,
 ];
-/// The crate `libc` has no name for it on arm64.
+/// The system call number of `setrlimit`. The crate `libc` has no constant for it on arm64.
 const SETRLIMIT: i64 = if cfg!(target_arch = "aarch64") { 164 } else { 160 };
 const READ_ONLY: &str = r#"mount --bind "$DIR" "$DIR"; mount -o remount,bind,ro "$DIR""#;
 
@@ -57,7 +56,7 @@ fn command(line: &str, node: &Node) -> Command {
     command
 }
 
-/// Returns such a command that runs after `mounts`, a script in which `$DIR` is `dir`.
+/// Like `command`, but first runs the shell script `mounts`, in which `$DIR` is `dir`.
 fn command_after(mounts: &str, dir: &Path, line: &str, node: &Node) -> Command {
     fs::create_dir_all(dir).expect("the test's directory is writable");
     let mut command = Command::new("unshare");
@@ -79,12 +78,12 @@ fn start(command: &mut Command, log: &Path) -> Process {
     Process::spawn(command, log).expect("mokv can be started")
 }
 
-/// Starts a command as a unit does whose filter has no error number.
+/// Starts a command under a seccomp filter that kills it at a `forbidden` call, like a unit without `SystemCallErrorNumber`.
 fn start_filtered(forbidden: &[i64], command: &mut Command, log: &Path) -> Process {
     seccomp::killing(forbidden, || start(command.env("INVOCATION_ID", "1"), log))
 }
 
-/// Tells a command that `file` is the journal.
+/// Sets the environment so that the command takes `file` for the systemd journal.
 fn with_journal<'a>(command: &'a mut Command, file: &Path) -> &'a mut Command {
     let stream = File::create(file).and_then(|it| it.metadata()).expect("it can be created");
     command.env("JOURNAL_STREAM", format!("{}:{}", stream.dev(), stream.ino()))
@@ -113,7 +112,7 @@ fn the_packaged_units_have_a_read_only_tmp_and_turn_forbidden_calls_into_errors(
         let unit = fs::read_to_string(root().join("packaging").join(name)).expect("it is packaged");
         let value = |key| unit.lines().find_map(|it| it.strip_prefix(key)?.strip_prefix('='));
 
-        // Each of the last three would make `/tmp` writable.
+        // Each of the last three options would make `/tmp` writable, so none may be set.
         let keys = ["ProtectSystem", "PrivateTmp", "DynamicUser", "ReadWritePaths"];
         assert_eq!(keys.map(value), [Some("strict"), None, None, None], "{name}");
         assert_eq!(value("SystemCallErrorNumber"), Some("EPERM"), "{name}");
@@ -153,7 +152,7 @@ async fn a_read_only_directory_is_named_with_the_option_of_the_unit() {
     let logs = cluster.directory().join("logs");
     let audited = format!("serve --audit-log {}/audit.log", logs.display());
 
-    // The first start with the audit log leaves a lock file, which the last start opens.
+    // The start with the audit log leaves a lock file, so the last start covers opening an existing one.
     let data = &node.data_dir;
     for (dir, line) in [(data, "serve"), (data, "doctor"), (&logs, &*audited), (data, "serve")] {
         let mut command = command_after(READ_ONLY, dir, line, node);
@@ -191,7 +190,7 @@ async fn a_filter_costs_only_the_calls_that_it_forbids() {
     skip::unless!(skip::io_uring());
     let cluster = one_node("");
     let node = &cluster.nodes[0];
-    // Under a CPU quota, a server pins only if it may use few cores. It inherits those of this thread.
+    // Under a CPU quota, a server pins its threads only if it may use few cores. Restrict this thread to one core, which the server inherits.
     let mut one_core = CpuSet::new();
     one_core.set(sched_getcpu().expect("it runs on one")).expect("it exists");
     sched_setaffinity(Pid::from_raw(0), &one_core).expect("it may use that core");

@@ -1,4 +1,4 @@
-//! Clusters with TLS: the way there from plaintext, new certificates under load, and strangers.
+//! Tests clusters with TLS: the change from plaintext, certificate rotation under load, and the rejection of untrusted peers.
 
 use std::fs;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use mokv_test_support::workload::{self, Writers};
 use rcgen::{CertificateParams, DnType, Issuer, KeyPair};
 use rustix::process::Signal;
 
-/// The log line of a server that uses changed files.
+/// The line that a server logs when it has reloaded changed certificate files.
 const RELOADED: &str = "read the changed certificates and keys";
 
 /// Restarts the members one after the other, each with these lines in its config file.
@@ -57,7 +57,7 @@ async fn a_running_cluster_changes_to_tls_and_then_its_ca_and_its_keys_without_a
     let writers = Writers::start(&ledger, &cluster.client(), "encrypted", 4);
     restart_with(&mut cluster, &files.settings()).await;
 
-    // Each step works beside the one before, because the servers do not take it at the same time.
+    // Each step is compatible with the previous one, because the servers do not reload at the same time.
     let old_key = fs::read_to_string(files.dir.join("gossip.key")).expect("it was written");
     let new_key = gossip_key();
     let steps: [&dyn Fn(); 6] = [
@@ -69,7 +69,7 @@ async fn a_running_cluster_changes_to_tls_and_then_its_ca_and_its_keys_without_a
         &|| files.write("gossip.key", &new_key),
     ];
     let failures = || ledger.lock().expect("no writer panicked").failures();
-    // A restart may leave the outcome of a write unknown.
+    // Count only new failures, because the restarts above may have left the outcome of a write unknown.
     let failures_before = failures();
     for (done, step) in steps.iter().enumerate() {
         step();
@@ -77,7 +77,7 @@ async fn a_running_cluster_changes_to_tls_and_then_its_ca_and_its_keys_without_a
         writers.wait_for_acks(100).await;
     }
     assert_eq!(failures(), failures_before);
-    // New connections use the new certificate. The check below needs plaintext.
+    // Restart, so that new connections use the new certificate. Allow plaintext again, because the final check uses it.
     restart_with(&mut cluster, &(files.settings() + "tls-allow-plaintext: true\n")).await;
     writers.wait_for_acks(100).await;
     writers.stop().await;
@@ -101,14 +101,13 @@ async fn neither_a_stranger_nor_a_client_can_join_or_send_messages_of_a_member()
     }
     cluster.wait_until_ready().await;
     cluster.wait_for_voters(&[0, 1]).await;
-    // Kubernetes' probes have no certificate.
+    // Health probes must work without a client certificate, because Kubernetes sends none.
     for service in ["startup", "readiness", "liveness"] {
         let answer = http_get(&cluster.nodes[0].metrics_addr, &format!("/health/{service}")).await;
         assert!(answer.starts_with("HTTP/1.1 200"), "{service}: {answer}");
     }
 
-    // All messages of members, such as a leave, a removal or a newer term, need a link or a
-    // push-pull. So a server that gets neither can send none of them.
+    // Every peer message, such as a leave, a removal or a newer term, needs a peer connection or a gossip push-pull. So a server that is denied both can send none of them.
     let of_user = files.dir.join("user");
     fs::create_dir_all(&of_user).expect("the test's directory is writable");
     let theirs = Files { dir: of_user };

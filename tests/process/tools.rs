@@ -1,4 +1,4 @@
-//! Members that a tool adds, promotes, updates and removes.
+//! Tests adding, promoting, updating and removing members through etcd's member API, as etcd's tools do.
 
 use std::fs;
 
@@ -84,7 +84,7 @@ async fn running_members_are_removed_down_to_one_and_stay_out_until_they_are_add
     assert!("abc".chars().any(|name| {
         site.call(name, "maintenance/transfer-leadership", &to_c)["message"].is_null()
     }));
-    // The leader goes through a follower, and the next member through itself.
+    // Remove the leader through a follower, and then remove the next member through itself.
     for (name, via, member) in [('c', 'a', &c), ('b', 'b', &b)] {
         site.ok(via, "cluster/member/remove", member);
         assert_eq!(site.until_exit(name).await.0, Some(0));
@@ -150,7 +150,7 @@ async fn commands_follow_the_variables_of_etcd_and_name_a_lost_majority() {
     for line in ["check --timeout 200ms", "set k v --timeout 200ms"] {
         cli::at(&addr, line).await.says(4, remedy);
     }
-    // Released clients show the server's text, in either API, once calls no longer wait.
+    // Released clients print the server's error text. Check it in both APIs, once the member rejects calls instead of queueing them.
     for line in ["get k --timeout 500ms", "lease grant 10s --timeout 500ms"] {
         poll::until("the member sends calls away", READY_LIMIT, async || {
             let ran = cli::at(&addr, line).await;

@@ -1,4 +1,4 @@
-//! Tests flags, variables and files as people write them, and the messages about their mistakes.
+//! Tests flags, variables and files as people type them, and the error messages for typos.
 
 use std::fs;
 
@@ -10,7 +10,7 @@ use mokv_test_support::tls::{Files, trusting};
 
 #[tokio::test]
 async fn a_zone_needs_no_file_and_a_misspelt_one_fails_only_a_local_time() {
-    // This directory takes the place of the machine's zone files, and lacks the zone.
+    // This empty directory replaces the machine's time zone database, so the zone has no file.
     let zones = tempfile::tempdir().expect("a directory");
     fs::write(zones.path().join("Other"), "TZif").expect("writable");
     let status = async |zone: &str, time: &str| {
@@ -18,7 +18,7 @@ async fn a_zone_needs_no_file_and_a_misspelt_one_fails_only_a_local_time() {
         run(status.env("TZDIR", zones.path()).env("TZ", zone), b"").await
     };
 
-    // The error about a future time shows how the time was read.
+    // The error for a time in the future shows how the time was parsed.
     status("America/Bogota", "2999-01-01").await.says(2, "2999-01-01 00:00:00.000 -05:00 is in");
     status("America/Bogata", "2999-01-01").await.says(2, "not a known time zone");
     status("America/Bogata", "2999-01-01Z").await.says(2, "2999-01-01 00:00:00.000 +00:00 is in");
@@ -130,7 +130,7 @@ async fn a_flag_that_an_editor_has_changed_is_refused_and_a_key_with_marks_is_no
 #[tokio::test]
 async fn a_server_warns_about_a_mistyped_variable() {
     let dir = tempfile::tempdir().expect("a directory");
-    // The server ends at once, because the address is not one of this machine.
+    // The server exits at once, because this machine does not have the address.
     let mut serve = command("serve --bind-addr 192.0.2.1:8401 --data-dir");
     let ran = run(serve.arg(dir.path()).env("MOKV_DATADIR", "/d"), b"").await;
     ran.says(1, "MOKV_DATADIR is ignored; did you mean MOKV_DATA_DIR?");
@@ -154,7 +154,7 @@ async fn empty_endpoints_do_not_mean_this_machine() {
     let mut delete = command("delete k");
     run(delete.env("MOKV_ENDPOINTS", ""), b"").await.says(2, "MOKV_ENDPOINTS is empty");
 
-    // A flag wins, and a command without a cluster needs none.
+    // A flag overrides the empty variable, and a command that contacts no cluster needs no endpoints.
     run(delete.args(["--endpoints", &cluster.nodes[0].rpc_addr]), b"").await.ok();
     run(command("version").env("MOKV_ENDPOINTS", ""), b"").await.ok();
 

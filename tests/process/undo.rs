@@ -15,7 +15,7 @@ type Outcome<T = ()> = Result<T, Box<dyn std::error::Error>>;
 
 const HOUR: Duration = Duration::from_hours(1);
 
-/// The plan for the mistake of [`Site::err`], from a source that has its changes.
+/// The undo plan for the bad write of [`Site::err`], from a source that contains that write's changes.
 const PLAN: &str = "\
 delete\ta/added\t
 update\ta/changed\tgood
@@ -25,7 +25,7 @@ create\ta/leased\tgood
 create\ta/odd\\x1b\\xff\t\\n\\x00
 skip\ta/rewritten\twritten later
 ";
-/// The keys after that plan.
+/// The keys after `PLAN` has been executed.
 const UNDONE: &str = "a/changed\tgood\na/leased\tgood\na/new\tlater\na/odd\\x1b\\xff\t\\n\\x00\n\
     a/rewritten\tlater\na/untouched\tlater\n";
 
@@ -51,7 +51,7 @@ impl Site {
         cli::run(&mut self.command(line), b"").await
     }
 
-    /// Writes the keys. Returns the lease that stays, and the one that will end.
+    /// Writes the initial keys. Returns a lease that stays, and a lease that will be revoked.
     async fn fill(&self) -> Outcome<[i64; 2]> {
         let leases = [self.client.grant(HOUR).await?.id, self.client.grant(HOUR).await?.id];
         for key in ["a/changed", "a/deleted-again", "a/rewritten", "a/untouched", "b"] {
@@ -63,7 +63,7 @@ impl Site {
         Ok(leases)
     }
 
-    /// Makes a mistake, and writes on. Returns the revision of the mistake.
+    /// Makes the bad write that the tests undo, followed by some other writes. Returns the revision of the bad write.
     async fn err(&self, ending_lease: i64) -> Outcome<u64> {
         let mistake = TxnRequest::new()
             .then(PutRequest::new("a/added", "bad"))
@@ -101,7 +101,7 @@ impl Site {
     }
 }
 
-/// Agrees to a plan. Returns the rest of stderr.
+/// Confirms the plan of a running undo. Returns the exit code and the rest of stderr.
 async fn agree(mut undo: Child) -> Outcome<(Option<i32>, String)> {
     undo.stdin.take().ok_or("a pipe")?.write_all(b" Y\r\n").await?;
     let output = undo.wait_with_output().await?;
@@ -163,7 +163,7 @@ async fn a_backup_in_either_format_replaces_a_compacted_history() -> Outcome {
     let deletes = plan(&format!("--to {}", mistake - 1)).await.ok();
     assert_eq!(deletes.matches("create\t").count(), 3, "{deletes}");
     assert!(!deletes.contains("update\t") && !deletes.contains("delete\t"), "{deletes}");
-    // A backup from before the mistake cannot tell which keys that changed.
+    // A backup from before the bad write does not show which keys that write changed, so the plan skips additional keys.
     let from_old = plan(&format!("--from old.mokv --until {mistake}")).await.ok();
     let extra =
         |line: &&str| line.starts_with("skip\ta/new") || line.starts_with("skip\ta/untouched");
@@ -211,7 +211,7 @@ async fn a_key_stays_deleted_if_the_first_write_after_a_restore_has_deleted_it()
     start_from(&mut site.cluster, &file, &[]).await;
     site.cluster.client().delete("a/k").await?;
 
-    // The backup precedes the mistake, so only the cluster's history shows that the delete is a later one.
+    // The backup precedes the bad write, so only the cluster's history shows that the delete came after it.
     let undo = format!("undo --prefix a/ --from old.mokv --until {mistake} --dry-run");
     assert_eq!(site.run(&undo).await.ok(), "skip\ta/k\twritten later\n");
     Ok(())
@@ -274,7 +274,7 @@ async fn each_write_compares_and_a_failed_undo_is_repeated() -> Outcome {
     );
     site.cluster.start_node(0);
     site.cluster.wait_until_ready().await;
-    // An interrupted undo leaves some keys done.
+    // Simulate an interrupted undo, which has already restored some keys.
     site.run(&format!("undo --prefix a/0 --to {base} -y")).await.says(0, "put back 100 keys");
 
     let undo = site.planned(&format!("{line} --overwrite")).await?;

@@ -1,4 +1,4 @@
-//! Tests the clients of a member that has not known a leader since its start.
+//! Tests how a member treats clients between its start and the time when it first has a leader.
 
 use std::fs;
 use std::io::{ErrorKind, Read, Write};
@@ -45,7 +45,7 @@ async fn restored(authority: &Authority) -> Cluster {
     cluster
 }
 
-/// Returns a client whose hello is like that of grpc-go: it offers only HTTP/2, and lacks the signal of rustls.
+/// Returns a TLS client whose ClientHello resembles that of grpc-go: it offers only HTTP/2, and lacks the signalling cipher suite by which the server recognizes rustls.
 fn like_go(authority: &Authority) -> ClientConnection {
     let mut roots = RootCertStore::empty();
     roots

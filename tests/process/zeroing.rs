@@ -1,6 +1,6 @@
 //! Tests that a bulk load on a saturated disk does not outrun the zeroing of the log's next segment.
 //!
-//! The test judges the order of the server's writes, not their times, so a busy machine cannot fail it.
+//! The test checks the order of the server's writes, not their timing, so a busy machine cannot make it fail.
 
 use std::fs;
 use std::process::Command;
@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 const WRITERS: usize = 16;
 const VALUE_BYTES: usize = 100_000;
 
-/// Builds `slow_disk.c`, and writes a program `server` that starts `$MOKV` with it.
+/// A script that builds `slow_disk.c`, and writes a wrapper `server` that starts `$MOKV` with that library preloaded.
 const BUILD: &str = r#"cc -std=gnu23 -shared -fPIC -Wall -Werror -o slow_disk.so "$SOURCE"
 printf '#!/bin/sh\nLD_PRELOAD="%s/slow_disk.so" WRITES="%s/writes" MOKV_IO=epoll exec "%s" "$@"\n' "$PWD" "$PWD" "$MOKV" >server
 chmod +x server"#;
@@ -36,7 +36,7 @@ async fn the_next_segment_is_ready_before_a_bulk_load_has_filled_the_present_one
     );
     let earlier_lines = fs::read_to_string(&trace).expect("it is text").lines().count();
 
-    // The load passes the end of the first segment.
+    // Write a little more than one segment, so that the log needs the next one.
     let mut writers = JoinSet::new();
     for writer in 0..WRITERS {
         let client = cluster.client();

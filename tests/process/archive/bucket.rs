@@ -1,4 +1,4 @@
-//! Tests the commands against a mock of S3 with a wrong clock, which refuses checksums.
+//! Tests the archive commands against a mock of S3 that has a wrong clock and rejects requests with checksum headers.
 
 use std::assert_matches;
 use std::fs;
@@ -10,7 +10,7 @@ use mokv_test_support::cluster::Cluster;
 use super::fixture;
 use super::mock::Mock;
 
-/// Returns the listing of the folder in a query.
+/// Returns the S3 listing of the folder that `query` requests.
 fn listing(root: &Path, query: &str) -> io::Result<String> {
     let value = |name: &str| query.split('&').find_map(|it| it.strip_prefix(name)).unwrap_or("");
     let prefix = value("prefix=");
@@ -30,7 +30,7 @@ fn listing(root: &Path, query: &str) -> io::Result<String> {
     Ok(format!("<ListBucketResult>{}</ListBucketResult>", items.concat()))
 }
 
-/// Answers one request for the files below `root`. Ranges must be whole.
+/// Returns the HTTP status and body for one request, serving the files below `root`. A range request always gets the whole file.
 pub(super) fn answer(root: &Path, head: &str) -> io::Result<(u16, Vec<u8>)> {
     let target = head.split(' ').nth(1).unwrap_or_default();
     let path = root.join(target.trim_start_matches("/bucket/"));

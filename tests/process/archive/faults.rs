@@ -1,8 +1,6 @@
-//! Kills two archivers, the leader and the bucket under random writes. Then compares restores at random
-//! revisions with what the source answered there. `make archive` runs the tests that need MinIO and etcd.
+//! Tests that an archive stays correct under faults. While a client writes at random, the test kills two archivers, the leader and the bucket. It then restores random revisions, and compares each with the keys that the source cluster returned at that revision.
 //!
-//! Its sources are mökv, etcd 3.7 and etcd 3.4, over HTTP and HTTPS. Restores at 100 random revisions must equal the
-//! source, and etcd must serve ten of them. `make test-all` has a directory in place of MinIO.
+//! The source is mökv, etcd 3.7 or etcd 3.4, and the bucket is reached over HTTP or HTTPS. Restores at 100 random revisions must equal the source, and etcd must be able to serve ten of them. `make archive` runs the tests that need MinIO and etcd. `make test-all` uses a local directory in place of MinIO.
 
 mod azurite;
 mod recipes;
@@ -36,7 +34,7 @@ struct Service {
 }
 
 impl Service {
-    /// Prepares the program that `make archive` names in `variable`.
+    /// Prepares the program whose path is in the environment variable `variable`, which `make archive` sets.
     fn new(variable: &str, line: &str, dir: &Path, log: &str) -> Service {
         let mut command = Command::new(std::env::var_os(variable).expect("`make archive` sets it"));
         command.args(line.split(' ')).env_clear().env("HOME", dir).current_dir(dir);
@@ -49,7 +47,7 @@ impl Service {
     }
 }
 
-/// Returns an etcd for the member `number` of those with these client and peer ports.
+/// Prepares member `number` of an etcd cluster. `ports` has the client and peer ports of all members.
 fn etcd(variable: &str, dir: &Path, name: &str, ports: &[u16], number: usize) -> Service {
     let url = |at: usize| format!("http://127.0.0.1:{}", ports[at]);
     let members = (0..ports.len() / 2).map(|it| format!("{name}{it}={}", url(2 * it + 1)));
@@ -64,7 +62,7 @@ fn etcd(variable: &str, dir: &Path, name: &str, ports: &[u16], number: usize) ->
     Service::new(variable, &line, dir, &format!("{name}{number}.log"))
 }
 
-/// Gives MinIO a self-signed certificate, as `openssl req -x509` makes it. Returns its path.
+/// Creates a self-signed certificate for MinIO, like one from `openssl req -x509`. Returns its path.
 fn certify(home: &Path) -> String {
     let dir = home.join(".minio/certs");
     let key = rcgen::KeyPair::generate().expect("a key");
@@ -77,9 +75,9 @@ fn certify(home: &Path) -> String {
     dir.join("public.crt").display().to_string()
 }
 
-/// The source, the bucket and the archivers.
+/// The processes of one test: the source cluster, the bucket and the archivers.
 struct Site {
-    /// Has the directory, and is the source unless there are members of etcd.
+    /// Provides the test's temporary directory. It is also the source cluster if `etcd` is empty.
     cluster: Cluster,
     etcd: Vec<Service>,
     endpoints: Vec<String>,
@@ -89,7 +87,7 @@ struct Site {
 }
 
 impl Site {
-    /// Starts the etcd in the variable `program` or else mökv, and MinIO with this scheme or else a directory.
+    /// Starts the source and the bucket. The source is the etcd that the environment variable `program` names, or mökv if it is `None`. The bucket is MinIO with the URL scheme `scheme`, or a local directory if that is `None`.
     async fn start(program: Option<&str>, scheme: Option<&str>) -> Site {
         let has_etcd = program.is_some();
         let cluster = if has_etcd { Cluster::empty() } else { Cluster::start(3).await };
@@ -144,7 +142,7 @@ impl Site {
         }
     }
 
-    /// Kills or starts MinIO, or else removes or restores the link to the directory.
+    /// Makes the bucket available or unavailable: starts or kills MinIO, or, for a local directory, restores or removes the symlink to it.
     async fn set_bucket(&mut self, is_up: bool) {
         let link = self.cluster.directory().join("mount");
         match &mut self.minio {
@@ -182,17 +180,17 @@ impl Site {
     }
 }
 
-/// The writer's knowledge.
+/// The states of the source cluster that the writing client has recorded, for comparison with restores.
 #[derive(Default)]
 struct Observed {
-    /// The answers of the source at random revisions.
+    /// All keys of the source cluster at randomly chosen revisions.
     states: RefCell<BTreeMap<u64, Vec<KeyValue>>>,
-    /// A revision that is in the archive, so that a compaction up to it leaves no hole.
+    /// A revision that is already archived. Compacting the source up to it leaves no hole in the archive.
     archived: Cell<u64>,
 }
 
 impl Observed {
-    /// Waits for further states, and returns the revision of the last.
+    /// Waits until `count` more states are recorded, and returns the revision of the latest one.
     async fn further(&self, count: usize) -> u64 {
         let wanted = self.states.borrow().len() + count;
         let has_them = async || ensure(self.states.borrow().len() >= wanted, "too few");
@@ -200,7 +198,7 @@ impl Observed {
         *self.states.borrow().keys().next_back().expect("there are some")
     }
 
-    /// Makes random calls for ever. They may fail.
+    /// Sends random requests in an endless loop, and tolerates failures.
     async fn write(&self, client: Client, mut prng: Prng) {
         let mut leases = [0; 4];
         let mut pace = tokio::time::interval(Duration::from_millis(4));
@@ -220,7 +218,7 @@ impl Observed {
                     .otherwise(put),
                 17 => {
                     let granted = client.grant(Duration::from_mins(10)).await.map_or(0, |it| it.id);
-                    // Some keep their keys to the end.
+                    // The leases of slot 0 are never revoked, so some leased keys last until the end of the test.
                     let old = std::mem::replace(&mut leases[slot], granted);
                     let _ = client.revoke(if slot > 0 { old } else { -1 }).await;
                     continue;
@@ -251,7 +249,7 @@ enum Fault {
     Hole,
 }
 
-/// Injects each fault once a round. Returns the spans of the archive.
+/// Injects each fault once per round. Returns the archive's restorable ranges of revisions.
 async fn disturb(
     site: &mut Site,
     observed: &Observed,
@@ -287,7 +285,7 @@ async fn disturb(
     spans
 }
 
-/// Returns the revision and the keys in a backup, whose leases must all exist.
+/// Returns the revision and the keys in a backup. Asserts that the backup contains the lease of each leased key.
 fn read_backup(path: &Path) -> (u64, Vec<KeyValue>) {
     let bytes = fs::read(path).expect("it exists");
     let mut decoder = SnapshotDecoder::new();
@@ -311,7 +309,7 @@ fn read_backup(path: &Path) -> (u64, Vec<KeyValue>) {
     (decoder.finish().expect("it is whole").meta.revision.0, present.collect())
 }
 
-/// Returns what an etcd answers that has restored a converted moment.
+/// Converts the archive's state at `revision` to an etcd snapshot, restores that in etcd, and returns the revision and keys that etcd serves.
 async fn served_by_etcd(site: &Site, revision: u64) -> (u64, Vec<KeyValue>) {
     let dir = site.cluster.directory();
     let ports = free_ports(2);
@@ -333,7 +331,7 @@ async fn served_by_etcd(site: &Site, revision: u64) -> (u64, Vec<KeyValue>) {
     served
 }
 
-/// Runs the faults, and checks the restores: all in a converted file, and some in a server of each kind.
+/// Injects the faults, and then checks restores at random revisions. Each is checked as a converted backup file, and some also in a running mökv and a running etcd.
 async fn check(mut site: Site, rounds: usize, served: usize) -> Site {
     let seed = std::env::var("SEED").map_or(1, |seed| seed.parse().expect("a number"));
     let observed = Observed::default();

@@ -1,4 +1,4 @@
-//! Tests `mokv history --from` with an archive, and all readers of the past after a restore.
+//! Tests `mokv history --from` with an archive, and how the commands that read past revisions behave after a restore.
 
 use mokv_test_support::backup::start_from;
 use mokv_test_support::cluster::Cluster;
@@ -30,7 +30,7 @@ async fn an_archive_reaches_further_has_times_and_names_its_gaps() -> Result<(),
     assert!(rows[1][..3] == ["5", "DELETE", "0"] && rows[1][3].ends_with("+02:00"), "{rows:?}");
     archive.run("history never --from URL").await.says(3, "has no version");
 
-    // The archiver misses these changes, and its next base has only the last.
+    // No archiver runs during these writes, and they are compacted, so the archive gets a hole. The next base backup has only the last value.
     client.set("k", "lost").await?;
     client.set("k", "after the hole").await?;
     client.compact(client.set("other", "").await?).await?;
@@ -77,7 +77,7 @@ async fn each_reader_finds_the_first_write_after_a_restore() -> Result<(), mokv_
         assert_eq!(run(&format!("export{from}")).await, exported, "{from}");
     }
 
-    // This archiver has the first write only in its base.
+    // The late archiver starts after this first write, so it has the write only in its base backup, not in its log.
     client.delete("k").await?;
     let first = restored + 1;
     let _late_archiver = late.start("late.log", &endpoints);

@@ -1,4 +1,4 @@
-//! Serves HTTP in the place of a bucket, a proxy or a service for credentials. Its clock is in 2100.
+//! A mock HTTP server that stands in for a bucket, a proxy or a credentials service. Its `Date` header is in the year 2100.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -12,7 +12,7 @@ pub(super) struct Mock {
 }
 
 impl Mock {
-    /// Starts a server. `answer` gets each request as one line, and returns a status and a whole body.
+    /// Starts a server. `answer` receives each request as one line, and returns the status and the complete body of the response.
     pub(super) fn start(
         answer: impl Fn(&str) -> io::Result<(u16, Vec<u8>)> + Send + 'static,
     ) -> Mock {
@@ -36,13 +36,13 @@ impl Mock {
         Mock { url, requests }
     }
 
-    /// Starts a server with one answer.
+    /// Starts a server that sends the same response to every request.
     pub(super) fn always(status: u16, body: &str) -> Mock {
         let body = Vec::from(body);
         Mock::start(move |_| Ok((status, body.clone())))
     }
 
-    /// Returns the requests since the last call.
+    /// Returns the requests received since the previous call of this method.
     pub(super) fn requests(&self) -> Vec<String> {
         self.requests.try_iter().collect()
     }

@@ -1,4 +1,4 @@
-//! Tests `mokv archive`, and restores from an archive, as an operator uses them. `faults` kills its parts.
+//! Tests `mokv archive`, and restores from an archive, as an operator uses them. The submodule `faults` does so while it kills the processes involved.
 
 mod azure;
 mod bucket;
@@ -33,7 +33,7 @@ use mokv_test_support::tls::{Files, trusting};
 use rustix::process::Signal;
 use serde_json::Value;
 
-/// The location of an archive, the variables that lead to it, and the executable that uses it.
+/// An archive under test: its URL, the environment variables needed to access it, and the executable that runs commands on it.
 #[derive(Clone)]
 struct Archive {
     binary: OsString,
@@ -52,7 +52,7 @@ impl Archive {
         }
     }
 
-    /// Returns a command with `URL` in `line` replaced. A `~` stands for a space within a word.
+    /// Builds a `mokv` command from `line`, replacing `URL` by the archive's URL. A `~` stands for a space within an argument.
     fn command(&self, line: &str) -> tokio::process::Command {
         let words = line.split(' ').map(|it| it.replace('~', " ").replace("URL", &self.url));
         let mut command = cli::command_of(&self.binary, words);
@@ -71,8 +71,7 @@ impl Archive {
         Process::spawn(command.as_std_mut(), &self.scratch.join(log)).expect("mokv can be started")
     }
 
-    /// Waits until `revision` can be restored from the newest timeline, which has this number. Returns
-    /// the restorable spans of that timeline.
+    /// Waits until the newest timeline has the number `timeline`, and `revision` can be restored from it. Returns that timeline's restorable ranges of revisions.
     async fn until_has(&self, timeline: u64, revision: u64) -> Vec<(u64, u64)> {
         let what = format!("timeline {timeline} has revision {revision}");
         poll::until(&what, READY_LIMIT, async || {
@@ -95,7 +94,7 @@ impl Archive {
         self.restore_with(cluster, &format!("--bump-revision=0 {flags}")).await
     }
 
-    /// Does the same with just these flags.
+    /// Like `restore`, but passes only `flags` to the restore command.
     async fn restore_with(&self, cluster: &mut Cluster, flags: &str) -> Ran {
         cluster.kill_all();
         let _ = fs::remove_dir_all(&cluster.nodes[0].data_dir);
@@ -267,9 +266,9 @@ async fn an_archiver_follows_a_change_of_certificates() {
 ///
 /// | revision | change |
 /// |---|---|
-/// | 2 | `a` = 1, before the first base |
+/// | 2 | `a` = 1, before the first base backup |
 /// | 3, 4, 5 | `b` = 2 with a lease of 600 s, `a` = 3, and `b` is deleted; a segment each |
-/// | 6 to 8 | a hole: `c` = 6, 7 and 8; then the second base |
+/// | 6 to 8 | a hole: `c` = 6, 7 and 8; then the second base backup |
 /// | 9 | `d` = 9 |
 fn released(cluster: &Cluster) -> Archive {
     fixture(cluster, 1)

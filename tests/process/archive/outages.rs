@@ -1,4 +1,4 @@
-//! Tests the commands against mocks of S3 and Azure that throttle, break off, or hide behind a proxy's pages.
+//! Tests the archive commands against mocks of S3 and Azure that throttle requests, drop connections, or return a proxy's error page.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -12,13 +12,13 @@ use super::{Archive, azure, bucket, fixture};
 const URLS: [&str; 2] = ["s3://bucket/archive", "az://shop/archive"];
 const COMMANDS: [&str; 2] = ["snapshot status URL", "archive verify URL"];
 const PAGE: &str = "<html><body>Back soon</body></html>";
-/// More failures than a request survives outside of an outage.
+/// A number of consecutive failures that exceeds the normal retry limit of a request. Only the longer retries for an outage get past it.
 const FAILURES: usize = 7;
 
-/// A status and a body, or `None` for a connection that is closed without an answer.
+/// The status and body of a faulty response, or `None` to close the connection without a response.
 type Fault = Option<(u16, &'static str)>;
 
-/// Returns `local` behind a mock at `url`. The first `count` requests that contain `part` get the fault.
+/// Serves the archive `local` through a mock at `url`. The first `count` requests that contain `part` get `fault` in place of the real response.
 fn serve(
     local: &Archive,
     url: &str,

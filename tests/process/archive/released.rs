@@ -1,4 +1,4 @@
-//! Shares an archive with the archivers of releases. `make upgrade` runs this.
+//! Tests that this build and the archivers of earlier releases can use the same archive. `make upgrade` runs these tests.
 
 use std::ffi::{OsStr, OsString};
 use std::process::Command;
@@ -11,7 +11,7 @@ use rustix::process::Signal;
 
 use super::{Archive, state, stop};
 
-/// The writes between two steps of an upgrade.
+/// The number of acknowledged writes to wait for between two steps of an upgrade.
 const ACKS: usize = 300;
 
 fn released_binary() -> OsString {
@@ -67,7 +67,7 @@ async fn continue_beside(released: &OsStr, is_paused: bool) {
 #[tokio::test]
 #[ignore = "needs a released executable; `make upgrade` runs it"]
 async fn a_running_or_paused_archiver_of_format_1_stops_and_costs_no_moment() {
-    // Only this release writes format 1.
+    // Only release 0.4.0 writes archive format 1.
     if let Some(released) = released(" 0.4.0") {
         continue_beside(&released, false).await;
         continue_beside(&released, true).await;
@@ -135,7 +135,7 @@ async fn roll(cluster: &mut Cluster, signal: Signal, writers: &Writers) {
 #[tokio::test]
 #[ignore = "needs a released executable; `make upgrade` runs it"]
 async fn a_cluster_and_its_archive_are_upgraded_and_downgraded_under_load() {
-    // These releases lack format 2. Each later one is tested without a change here.
+    // These releases do not support archive format 2, so the test skips them. Every later release is tested.
     if [" 0.1.0", " 0.2.0", " 0.3.0", " 0.4.0"].into_iter().find_map(released).is_some() {
         return;
     }
@@ -154,7 +154,7 @@ async fn a_cluster_and_its_archive_are_upgraded_and_downgraded_under_load() {
         let client = cluster.client();
         let mut states = Vec::new();
         let writers = Writers::start(&ledger, &client, "key", 4);
-        // Each archiver follows members of both releases.
+        // Both the old and the new archiver must work with members of both releases.
         for archive in [&new, &old] {
             cluster.binary = archive.binary.clone();
             roll(&mut cluster, signal, &writers).await;

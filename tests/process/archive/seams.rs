@@ -1,4 +1,4 @@
-//! Tests restores across a seam, and that a healthy source causes none.
+//! Tests restores across a reconnect point (a "seam" in the manual), where the archiver reconnected and could not verify that the source still had the same history. Also tests that a healthy source causes no such point.
 
 use std::fs;
 use std::path::PathBuf;
@@ -11,8 +11,7 @@ use mokv_test_support::poll::{self, ensure};
 
 use super::{Archive, fixture, stop};
 
-/// Returns `tests/fixtures/archives/2`, whose seam precedes revision 4, and its base at revision 5.
-/// The name of that base now says that it has no history.
+/// Returns a copy of `tests/fixtures/archives/2`, which has a reconnect point before revision 4, and the path of its base backup at revision 5. That backup is renamed so that its file name says that it contains no earlier history.
 fn compacted_after_a_seam(cluster: &Cluster) -> (Archive, PathBuf) {
     let archive = fixture(cluster, 2);
     let base = archive.objects("base").remove(1);

@@ -1,4 +1,4 @@
-//! Tests what keeps an archive trustworthy: its age, its retention, ended timelines, and drills.
+//! Tests the maintenance of an archive: monitoring its age, retention, timelines that have ended, and restore drills.
 
 use std::fs;
 
@@ -15,11 +15,11 @@ use super::{Archive, fixture, state, stop};
 ///
 /// | revision | change |
 /// |---|---|
-/// | 2, 3 | `k` = v and `a` = 1, before the first base; then a pack, and a seam |
-/// | 4, 5 | `b` = 2 with a lease of 600 s, and `a` = 3, before the second base |
+/// | 2, 3 | `k` = v and `a` = 1, before the first base backup; then a pack and a reconnect point |
+/// | 4, 5 | `b` = 2 with a lease of 600 s, and `a` = 3, before the second base backup |
 /// | 6 | `b` is deleted |
-/// | 7 to 9 | a hole: `c` = 6, 7 and 8; then the third base |
-/// | 10 to 21 | `d` = 9 to 20, a segment each; then segments with probes alone |
+/// | 7 to 9 | a hole: `c` = 6, 7 and 8; then the third base backup |
+/// | 10 to 21 | `d` = 9 to 20, a segment each; then segments that have only probes |
 #[tokio::test]
 async fn an_archive_of_format_2_is_restored_and_pruned() {
     let mut cluster = Cluster::empty();
@@ -92,7 +92,7 @@ async fn an_ended_timeline_is_named_and_stays_until_the_operator_deletes_it() {
     let last = cluster.client().set("k", "v").await.expect("it serves");
     archive.until_has(1, last).await;
 
-    // A supervisor starts the member on an empty volume.
+    // Simulate a supervisor that restarts the member on an empty volume, which ends the timeline.
     cluster.kill_all();
     fs::remove_dir_all(&cluster.nodes[0].data_dir).expect("it exists");
     cluster.start_node(0);
@@ -100,7 +100,7 @@ async fn an_ended_timeline_is_named_and_stays_until_the_operator_deletes_it() {
     let command = format!("mokv archive prune '{}' --timeline 1", archive.url);
     let warns = async || ensure(archiver.output().contains(&command), archiver.output());
     poll::until("the archiver names the timeline", READY_LIMIT, warns).await;
-    // The archiver knows the new timeline before it has stored any of it.
+    // The archiver logs the new timeline before it has stored any object of it, so wait for the archive too.
     poll::until("the archive has the new timeline", READY_LIMIT, async || {
         let status = archive.run("archive status URL").await;
         ensure(status.stdout.contains("timeline 2:"), status.stdout)
@@ -125,7 +125,7 @@ async fn an_ended_timeline_is_named_and_stays_until_the_operator_deletes_it() {
     })
     .await;
 
-    // Damage fails only `verify`.
+    // Corruption makes only `verify` fail. `status` reports it and succeeds.
     let bases = archive.objects("base");
     let logs = archive.objects("log");
     fs::write(&bases[0], "").expect("it is writable");
@@ -133,7 +133,7 @@ async fn an_ended_timeline_is_named_and_stays_until_the_operator_deletes_it() {
     archive.run("archive status URL").await.says(0, "is damaged");
     archive.run("archive verify URL").await.says(1, "damaged or missing objects");
 
-    // An interrupted deletion leaves the log.
+    // Simulate an interrupted deletion of the timeline: its base backups are gone, but its log remains.
     bases.iter().for_each(|base| fs::remove_file(base).expect("it exists"));
     archive.run("archive verify URL").await.says(0, "it has no base");
 
@@ -154,7 +154,7 @@ async fn a_drill_takes_over_neither_the_restores_nor_the_retention() {
     let archive = Archive::at(&cluster.directory().join("archive"), cluster.directory());
     let runs = [(" --retention 90d", 1), (" --retention 1h", 2), ("", 1)];
     for (number, (flag, timeline)) in runs.into_iter().enumerate() {
-        // The member serves production, an empty drill, and production again.
+        // The member first runs the production cluster, then an empty cluster for a drill, and then production again.
         cluster.kill_all();
         let data = &cluster.nodes[0].data_dir;
         let aside = cluster.directory().join("aside");
@@ -198,7 +198,7 @@ async fn a_restore_asks_for_the_timeline_while_the_cluster_has_gone_back() {
     }
     let before = format!("{:.3}", jiff::Timestamp::now());
 
-    // Each empty cluster overtakes the revision of the lost one.
+    // Each new, empty cluster takes writes until its revision exceeds that of the lost cluster.
     for timeline in [2, 3] {
         cluster.kill_all();
         fs::remove_dir_all(&cluster.nodes[0].data_dir).expect("it exists");

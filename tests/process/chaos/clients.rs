@@ -1,4 +1,4 @@
-//! Runs clients that record their calls and the responses for the checker.
+//! Runs the clients of a chaos round, which record their calls and the responses for the linearizability checker.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -19,15 +19,13 @@ use super::leases::{self, Leases};
 use super::security::{self, Endpoint};
 use super::watches::{self, Watches};
 
-/// The number of concurrent calls of each client of a member. Lists, large values and one call of each
-/// burst are unary, so about half of all calls go through a pipeline.
+/// The burst sizes of the clients of each member: one client for each entry, which makes that many concurrent calls. Lists, large values and one call of each burst are unary, so about half of all calls go through a pipeline.
 const BURSTS: [u32; 3] = [1, 1, 6];
 const LEASE_HOLDERS: usize = 8;
-/// The time limit for the last leases to expire, and for the watchers to catch up. Only a busy
-/// machine needs any of it.
+/// The time limit for the last leases to expire, and for the watchers to catch up. The wait is long only on a busy machine.
 const SETTLE_LIMIT: Duration = Duration::from_secs(30);
 const KEYS: u64 = 24;
-/// One of this many values is large, so that the log of a minute leads to snapshots.
+/// One in this many values is large, so that a minute of writes fills the log enough to trigger snapshots.
 const LARGE_EVERY: u64 = 4;
 const LARGE_BYTES: usize = 32 << 10;
 /// The interval at which the leader is recorded.
@@ -35,7 +33,7 @@ const LEADER_INTERVAL: Duration = Duration::from_millis(100);
 /// The pause between two bursts of a client.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// One fault, and its effect or why it had none.
+/// One injected fault, with its effect or the reason why it had none.
 #[derive(Clone, Debug)]
 pub(super) struct FaultEvent {
     pub(super) fault: Fault,
@@ -45,14 +43,14 @@ pub(super) struct FaultEvent {
     pub(super) effect: Result<String, String>,
 }
 
-/// The events of a run, with the times since its beginning.
+/// The events of a run. Times are relative to its start.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Recorded {
     pub(super) history: History,
     pub(super) watches: Watches,
     pub(super) leases: Leases,
     pub(super) faults: Vec<FaultEvent>,
-    /// A time, and the leader at that time, if there was one.
+    /// Samples of the leader: a time, and the member that was the leader then, if any.
     pub(super) leaders: Vec<(u64, Option<usize>)>,
     /// The time when the last fault was healed.
     pub(super) healed_us: Option<u64>,
@@ -82,19 +80,19 @@ impl Recording {
         recorded.leaders.push((now_us, leader));
     }
 
-    /// Takes the events, also after a check has panicked under the lock.
+    /// Takes the events. Also works if a check has panicked and poisoned the lock.
     pub(super) fn take(&self) -> Recorded {
         mem::take(&mut self.recorded.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Checks that every call succeeded that began after the time limit for the recovery.
+    /// Checks that no call failed that began after the cluster's time limit for recovering from the last fault.
     pub(super) fn check_recovery(&self) -> Result<(), String> {
         let recorded = self.now().1;
         let healed_us = recorded.healed_us.expect("the run ended");
         let calm_us = healed_us + RECOVERY_LIMIT.as_micros() as u64;
         let calls = recorded.history.operations.iter().filter(|call| call.invoked_us > calm_us);
         let (answered, failed): (Vec<_>, Vec<_>) = calls
-            // The holders of leases are stopped in the middle of their transactions.
+            // Only lease holders send transactions, and they are aborted mid-call, so ignore their failures.
             .filter(|call| call.call != Call::Txn)
             .partition(|call| call.answer().is_some_and(|(_, answer)| *answer != Return::NotDone));
         assert!(!answered.is_empty(), "there was no call after the recovery");
@@ -115,7 +113,7 @@ pub(super) struct Clients {
 }
 
 impl Clients {
-    /// Starts some clients of each member, the watchers, the holders of leases, and strangers.
+    /// Starts the clients of each member, the watchers, the lease holders, and the unauthenticated clients.
     pub(super) fn start(
         endpoints: &[Endpoint],
         recording: &Arc<Recording>,
@@ -156,7 +154,7 @@ impl Clients {
         Clients { stopping, tasks, watchers, holders, strangers, endpoints: all() }
     }
 
-    /// Stops the holders of leases.
+    /// Stops the lease holders, so that their leases expire.
     pub(super) fn abandon_leases(&mut self) {
         abort(&mut self.holders);
     }
@@ -189,7 +187,7 @@ impl Clients {
     }
 }
 
-/// Ends tasks that run for ever, and passes on a panic of theirs.
+/// Aborts tasks that never finish by themselves, and propagates a panic of any of them.
 fn abort(tasks: &mut JoinSet<()>) {
     tasks.try_join_next().transpose().expect("no client panics");
     tasks.abort_all();

@@ -19,24 +19,21 @@ use super::clients::{FaultEvent, Recording};
 use super::network::{self, Link};
 use super::security::{Endpoint, administrator};
 
-/// The time limit for every member to be a voter again. After it, the fault is skipped.
+/// The time limit for all members to be serving voters again. A fault that waits longer for that is skipped.
 const WHOLE_LIMIT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const STATUS_TIMEOUT: Duration = Duration::from_millis(300);
 const DAMAGE_BYTES: usize = 64;
-/// The unused part of a log segment consists of these.
+/// A page of zeros. The unused tail of a log segment consists of such pages.
 const ZEROS: [u8; 4096] = [0; 4096];
-/// The time limit for the log of a member to need more disk space.
+/// The time limit for a member's log to run out of space after its volume is filled.
 const FULL_LIMIT: Duration = Duration::from_secs(15);
 /// Servers log this when they need disk space and there is none.
 const FULL: &str = "disk full";
-/// The clients' calls cause no larger write to the log. Damage in the last write looks like a torn
-/// write (src/storage/wal/replay.rs), and the server would lose acknowledged entries.
+/// An upper bound on the size of one write to the log under this workload. The last write is never corrupted: recovery would take that for a torn write (src/storage/wal/replay.rs), and the server would lose acknowledged entries.
 const LAST_WRITE_BYTES: usize = 1 << 20;
 
-/// A fault. Those that remove a voter come first. They wait until no other voter is missing,
-/// because no store survives the loss of a majority. From `Pause` on, faults last until they are
-/// healed.
+/// A kind of fault. The order of the variants matters. Those that remove a voter come first, and are injected only while no other voter is missing, because no cluster survives the loss of a majority. `Pause` and all later ones last until they are healed.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Fault {
     /// A member restarts with an empty disk.
@@ -142,14 +139,14 @@ impl Nemesis {
         self.cluster.wait_for_voters(&self.all()).await;
     }
 
-    /// Checks that no member ended by itself.
+    /// Checks that no member has exited by itself.
     pub(super) fn check_ends(&mut self) {
         for number in self.all() {
             self.is_running(number);
         }
     }
 
-    /// Returns whether a member runs. If it has ended, checks that it was killed.
+    /// Returns whether a member is running. If it has exited, asserts that it was killed.
     fn is_running(&mut self, number: usize) -> bool {
         let Some(status) = self.cluster.exit_status(number) else { return true };
         let was_killed = status.signal() == Some(Signal::KILL.as_raw());
@@ -157,7 +154,7 @@ impl Nemesis {
         false
     }
 
-    /// Returns how many packets each fault of the network has dropped or delayed.
+    /// Returns how many packets each network fault has dropped or delayed.
     fn packets(&self) -> BTreeMap<Fault, u64> {
         let mut packets = BTreeMap::new();
         for node in &self.cluster.nodes {
@@ -169,7 +166,7 @@ impl Nemesis {
         packets
     }
 
-    /// Records that all faults have ended. A network fault that affected no packet had no effect.
+    /// Records that all faults have ended. A network fault that affected no packet is recorded as having no effect.
     fn end_events(&self, packets: &BTreeMap<Fault, u64>) {
         let (now_us, mut recorded) = self.recording.now();
         recorded.healed_us = Some(now_us);
@@ -227,7 +224,7 @@ impl Nemesis {
                 let file = self.damage(number, prng);
                 let logged = self.cluster.nodes[number].output().len();
                 self.cluster.start_node(number);
-                // A member stops if a later fault leaves it no majority or no room to heal.
+                // Wait before the next fault: a corrupt member exits if a fault leaves it no majority or no disk space to heal with.
                 let answer = poll::until("the member serves or heals", READY_LIMIT, async || {
                     assert!(self.is_running(number), "{name} was killed");
                     let output = self.cluster.nodes[number].output().split_off(logged);
@@ -280,7 +277,7 @@ impl Nemesis {
             match administrator(&self.cluster).transfer_leadership(to).await {
                 Ok(()) => return Ok(format!("to {to}")),
                 Err(error) if Instant::now() > end => return Err(error.to_string()),
-                // There may be no leader at the moment.
+                // There may currently be no leader, so retry.
                 Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
             }
         }
@@ -349,8 +346,7 @@ impl Nemesis {
         network::set_link(&self.cluster.nodes[number].name, &self.links[number]);
     }
 
-    /// Restarts a member on a full volume, and waits until its log needs disk space. Removes the
-    /// spare files first, because they would last for minutes.
+    /// Restarts a member on a full volume, and waits until its log runs out of space. Removes the preallocated spare segments first, because the log could use them for minutes.
     async fn fill_disk(&mut self, prng: &mut Prng) -> Result<String, String> {
         let number = self.any(prng);
         if !self.is_running(number) {
@@ -361,7 +357,7 @@ impl Nemesis {
             fs::remove_file(self.cluster.nodes[number].data_dir.join(name)).expect("it was listed");
         }
         let mut ballast = File::create(self.ballast(number)).expect("the volume is mounted");
-        // The loop ends when the volume is full. The clients go on meanwhile.
+        // Write until the volume is full. The clients keep running meanwhile.
         let fill = move || while ballast.write_all(&[1; 1 << 12]).is_ok() {};
         tokio::task::spawn_blocking(fill).await.expect("it does not panic");
         let logged = self.cluster.nodes[number].output().len();
@@ -397,7 +393,7 @@ impl Nemesis {
         }
     }
 
-    /// Returns a member's log segments and snapshots, each with the number of valid damage offsets.
+    /// Returns a member's log segments and snapshots, each with the number of offsets at which it may be corrupted.
     fn places_for_damage(&self, number: usize) -> Vec<(String, usize)> {
         let mut files = Vec::new();
         for name in self.files(number) {
@@ -406,7 +402,7 @@ impl Nemesis {
                 Some(("snapshot", _)) => 0,
                 _ => continue,
             };
-            // A running member may have renamed it.
+            // A running member may have renamed the file since it was listed.
             let bytes =
                 fs::read(self.cluster.nodes[number].data_dir.join(&name)).unwrap_or_default();
             let unused = bytes.rchunks(ZEROS.len()).take_while(|bytes| ZEROS.starts_with(bytes));
@@ -417,7 +413,7 @@ impl Nemesis {
         files
     }
 
-    /// Overwrites a part of a log segment or a snapshot, and returns its name.
+    /// Overwrites a part of a log segment or a snapshot with random bytes, and returns the file's name.
     fn damage(&self, number: usize, prng: &mut Prng) -> String {
         let mut files = self.places_for_damage(number);
         assert!(!files.is_empty(), "it had such files before it was killed");
@@ -487,7 +483,7 @@ pub(super) fn latest_leader(statuses: &[Option<Status>]) -> Option<usize> {
     leaders.max().map(|(_, number)| number)
 }
 
-/// Returns whether a process handles a signal or has ended. An unhandled SIGTERM kills a process.
+/// Returns whether a process has installed a handler for `signal`, or has exited. A SIGTERM that arrives before the handler would kill the process.
 fn handles(process: u32, signal: Signal) -> bool {
     let status = fs::read_to_string(format!("/proc/{process}/status")).unwrap_or_default();
     let caught = status.lines().find_map(|line| line.strip_prefix("SigCgt:\t"));

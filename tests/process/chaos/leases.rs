@@ -1,8 +1,6 @@
-//! Runs clients that hold leases and abandon them, and checks when the leases end.
+//! Runs clients that renew leases and then abandon them, and checks when the leases expire.
 //!
-//! A lease lives for its TTL from the sending of its last acknowledged renewal. A client learns of
-//! the end only after it, so a slow machine cannot make an expiry look early. At the end of a round,
-//! all leases and their keys must be gone.
+//! A lease must live for its TTL, counted from when its last acknowledged renewal was sent. A client observes an expiry only after it has happened, so a slow machine cannot make an expiry look early. At the end of a round, all leases and their keys must be gone.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -23,31 +21,31 @@ use super::security::{self, Endpoint};
 use super::watches::Watches;
 
 pub(super) const KEYS: Range<&str> = "lease/".."lease0";
-/// Longer than a new leader's grace period, and shorter than the calm at the end of a round.
+/// The TTL of each lease: longer than the grace period that a new leader gives leases, and shorter than the fault-free period at the end of a round.
 const TTL: Duration = Duration::from_secs(3);
 const MAX_RENEWALS: u64 = 5;
-/// The longest pause before a renewal. Some renewals race with the expiry.
+/// The longest pause before a renewal. It exceeds the TTL, so some renewals race with the expiry.
 const MAX_PAUSE_MS: u64 = 3500;
 const CALL_LIMIT: Duration = Duration::from_secs(2);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Lease {
-    /// The sending of the grant, or of the last acknowledged renewal.
+    /// The time at which the grant, or the last acknowledged renewal, was sent.
     renewed_us: u64,
-    /// The arrival of a response that said that the lease had ended.
+    /// The time at which a response reported that the lease had expired.
     refused_us: Option<u64>,
 }
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Leases {
-    /// By the position in the history of the transaction that writes the keys.
+    /// The granted leases. The key is the position, in the history, of the transaction that writes the lease's keys.
     pub(super) granted: BTreeMap<usize, Lease>,
     /// The leases and keys that exist at the end of the round.
     pub(super) remaining: Vec<String>,
 }
 
-/// Returns the keys of a lease. There are two, so that its revisions can be torn.
+/// Returns the keys of a lease. There are two, so that the checks would notice a revision that is delivered only in part.
 pub(super) fn keys_of(lease: usize) -> Vec<String> {
     ["a", "b"].map(|name| format!("{}{lease}/{name}", KEYS.start)).into()
 }
@@ -122,7 +120,7 @@ pub(super) async fn remaining(endpoint: &Endpoint) -> Option<(Vec<String>, u64)>
     Some((leases.chain(keys).collect(), found.header?.revision.cast_unsigned()))
 }
 
-/// Sends one message that takes effect at most once, and returns the response if there is one.
+/// Sends one request without retries, so that it takes effect at most once. Returns the response, if there is one.
 async fn call<M: Message + Default>(
     endpoint: &Endpoint,
     method: Method,
@@ -133,7 +131,7 @@ async fn call<M: Message + Default>(
     Some(M::decode(answer.body.get(5..)?).expect("a member sends valid messages"))
 }
 
-/// Adds the expiry of each lease's keys to a history: it has a revision, and no client sent it.
+/// Adds an operation for each lease's expiry to `history`. An expiry takes a revision although no client sent it, and the checker must be able to explain every revision.
 pub(super) fn add_expiries(history: &mut History) {
     let puts = history.operations.iter().filter(|it| it.call == Call::Txn && it.may_have_written());
     let expiries: Vec<_> = puts.map(|put| Operation { returned: None, ..put.clone() }).collect();
@@ -141,7 +139,7 @@ pub(super) fn add_expiries(history: &mut History) {
     history.operations.sort_by_key(|operation| operation.invoked_us);
 }
 
-/// Checks that no lease ended early, and that none remains.
+/// Checks that no lease expired early, and that none remains.
 pub(super) fn check(leases: &Leases, watches: &Watches) -> Result<(), String> {
     let refusals = leases.granted.iter().filter_map(|(number, it)| Some((*number, it.refused_us?)));
     for (number, ended_us) in refusals.chain(deletes(watches)) {

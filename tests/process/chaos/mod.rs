@@ -13,8 +13,7 @@
 //!            target/chaos/SEED-IO: report.html, history.jsonl, logs    report
 //! ```
 //!
-//! `make test-all` runs some rounds, and `make chaos` new seeds for an hour. A seed repeats the faults
-//! and their order, but real processes never repeat a run exactly.
+//! `make test-all` runs a few rounds, and `make chaos` runs new seeds for an hour. A seed reproduces the faults and their order, but real processes never repeat a run exactly.
 
 mod clients;
 mod faults;
@@ -49,9 +48,9 @@ use self::watches::Response;
 
 /// The seed of the first round, unless `MOKV_CHAOS_SEED` is set.
 const SEED: u64 = 1;
-/// Seeds 1 and 2 differ in all parts of their [`Setup`]. `MOKV_CHAOS_MINUTES` asks for more rounds.
+/// The minimum number of rounds. Two suffice because seeds 1 and 2 differ in every field of their [`Setup`]. `MOKV_CHAOS_MINUTES` adds more rounds.
 const MIN_ROUNDS: u64 = 2;
-/// Up to this many rounds run until each fault has taken effect and a recovery was checked.
+/// Rounds continue, up to this number, until each fault has taken effect and one recovery has been checked.
 const MAX_ROUNDS_TO_COVER: u64 = 6;
 /// The number of faults that overlap.
 const FAULTS_AT_ONCE: usize = 3;
@@ -59,15 +58,15 @@ const FAULTS_AT_ONCE: usize = 3;
 const MAX_PAUSE: Duration = Duration::from_secs(4);
 /// The time after which a healed cluster must serve every call.
 const RECOVERY_LIMIT: Duration = Duration::from_secs(10);
-/// The time after the recovery in which no call may fail and no leader may be elected.
+/// The fault-free period after the recovery, in which no call may fail and no leader may be elected.
 const CALM: Duration = Duration::from_secs(5);
-/// A failed recovery proves nothing if timers of this process are later than this. Another round then follows.
+/// If a timer of this process fires later than this, the machine is overloaded and a failed recovery proves nothing. Another round then follows.
 const MAX_LATENESS: Duration = Duration::from_millis(50);
 const TIMER: Duration = Duration::from_millis(5);
 
 /// The prefix of the reason why a round failed.
 const FAILURE: &str = "the round failed: ";
-/// The prefix of a reason that the checker gave.
+/// The prefix of a failure that the linearizability checker reports.
 const WRONG_ANSWER: &str = "wrong answer: ";
 
 /// The kind of cluster in a round.
@@ -75,7 +74,7 @@ const WRONG_ANSWER: &str = "wrong answer: ";
 struct Setup {
     size: usize,
     executors: usize,
-    /// True with TLS and access control.
+    /// Set if the cluster uses TLS and access control.
     is_secure: bool,
 }
 
@@ -155,15 +154,14 @@ async fn in_namespaces() {
     assert!(effects.values().all(|count| *count > 0), "a fault never took effect");
 }
 
-/// Runs a cluster under each fault, then checks and reports the calls of its clients. Returns
-/// whether the recovery has passed its check.
+/// Runs one round: starts a cluster, injects each fault, and then checks and reports the clients' calls. Returns whether the cluster's recovery has passed its check.
 async fn round(seed: u64, parent: &Path, effects: &mut BTreeMap<Fault, usize>) -> bool {
     let io = env::var("MOKV_IO").unwrap_or_else(|_| "auto".to_owned());
     let directory = parent.join(format!("{seed}-{io}"));
     remove(&directory);
     fs::create_dir_all(&directory).expect("the target directory is writable");
     let recording = Arc::new(Recording::new());
-    // The run is a task, so that there is also a report if it panics.
+    // Run the cluster in a task, so that a report is written even if the run panics.
     let tasks = LocalSet::new();
     let run = tasks.spawn_local(run_cluster(seed, directory.to_owned(), recording.clone()));
     let (is_recovery_checked, error) = match tasks.run_until(run).await {
@@ -183,7 +181,7 @@ async fn round(seed: u64, parent: &Path, effects: &mut BTreeMap<Fault, usize>) -
         check_coverage(&recorded);
         return is_recovery_checked;
     };
-    // The next run clears the directory.
+    // Move the failed round's files aside, because the next run clears `parent`.
     let kept = parent.with_file_name("chaos-failed");
     remove(&kept);
     fs::rename(&directory, &kept).expect("the target directory is writable");
@@ -196,14 +194,14 @@ async fn round(seed: u64, parent: &Path, effects: &mut BTreeMap<Fault, usize>) -
 fn check(recorded: &Recorded) -> Result<(), String> {
     let mut history = recorded.history.clone();
     leases::add_expiries(&mut history);
-    // The upgrade of a new cluster may have come after the first writes.
+    // A new cluster logs a store format upgrade, which may have come after the first writes.
     history.add_upgrade(None);
     checker::check(&history).map_err(|violation| violation.to_string())?;
     watches::check(&recorded.history, &recorded.watches)?;
     leases::check(&recorded.leases, &recorded.watches)
 }
 
-/// Prints how much the checks of watches and leases had to judge, which must be something.
+/// Prints how much data the checks of watches and leases covered, and asserts that there was some.
 fn check_coverage(Recorded { watches, .. }: &Recorded) {
     let responses = || watches.iter().flatten().map(|received| &received.response);
     let events: usize = responses().map(|response| response.events().len()).sum();
@@ -229,8 +227,7 @@ fn report_in(directory: &Path) -> String {
     directory.canonicalize().expect("it exists").join("report.html").display().to_string()
 }
 
-/// Runs a cluster under all faults. Returns `false` if its recovery has failed on a machine that was too busy to
-/// judge it.
+/// Runs a cluster under all faults. Returns `false` if the recovery check failed while the machine was too busy for that result to count.
 async fn run_cluster(seed: u64, directory: PathBuf, recording: Arc<Recording>) -> bool {
     let mut prng = Prng::new(seed);
     let setup = Setup::of(seed);
@@ -269,7 +266,7 @@ async fn run_cluster(seed: u64, directory: PathBuf, recording: Arc<Recording>) -
     false
 }
 
-/// Returns the largest delay of a timer of this process during `time`. Heartbeats are as late.
+/// Returns the longest delay of a timer of this process during `time`. The servers' heartbeats suffer similar delays, so this measures the machine's load.
 async fn latest_timer(time: Duration) -> Duration {
     let began = Instant::now();
     let mut latest = Duration::ZERO;

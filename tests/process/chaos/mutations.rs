@@ -4,8 +4,7 @@ use mokv_test_support::cluster::Cluster;
 
 use super::{FAILURE, WRONG_ANSWER, rounds};
 
-/// The mutations of a server built for tests. The faults and checks here must find each of them.
-/// They miss `accepts-own-death` and `newest-snapshot-removed`, which the simulator finds.
+/// The deliberate bugs that can be enabled in a server built for mutation tests. A chaos round must detect each of them. `accepts-own-death` and `newest-snapshot-removed` are left out, because only the simulator detects them.
 const MUTATIONS: &[&str] = &[
     "commits-prior-term",
     "forgets-vote",
@@ -27,12 +26,12 @@ const MUTATIONS: &[&str] = &[
     "snapshot-cut-too-early",
     "snapshot-forgets-revision",
 ];
-/// The time in which new rounds begin, with each mutation and without one.
+/// The number of minutes for which new rounds are started, for each mutation and for the run without one.
 const MINUTES: &str = "3";
-/// Parts of the messages of the checks on servers. Any other failure is a fault of the test.
+/// Substrings of the failure messages that mean that a server misbehaved. Any other failure is a bug in the test itself.
 const FINDINGS: &[&str] = &[
     WRONG_ANSWER,
-    // A server ended by itself, usually at an assertion.
+    // A server exited by itself, usually at an assertion.
     " ended",
     " left with ",
     " stopped with ",
@@ -54,7 +53,7 @@ fn every_name_is_a_mutation() {
 #[test]
 #[ignore = "needs servers built with mutations: make chaos-mutations"]
 fn all_are_found() {
-    // A server panics at an unknown name, which would look like a finding.
+    // A server panics at an unknown mutation name, which would look like a detected bug.
     every_name_is_a_mutation();
     let _alone = Cluster::empty();
     let mut rounds = rounds();
@@ -75,7 +74,7 @@ fn all_are_found() {
     assert!(missed.is_empty(), "not found: {missed:?}");
 }
 
-/// Returns the reason why a round failed, if a check on the servers failed it.
+/// Returns the reason why a round failed, if the cause was a misbehaving server and not the test itself.
 fn finding(output: &str) -> Option<&str> {
     let failure = output.lines().find_map(|line| line.strip_prefix(FAILURE))?;
     FINDINGS.iter().any(|part| failure.contains(part)).then_some(failure)

@@ -1,6 +1,6 @@
-//! Gives each member a network namespace and a volume, on one bridge.
+//! Gives each member of a chaos cluster its own network namespace and volume. One bridge connects the namespaces.
 //!
-//! The kernel removes all of this with the namespaces of the test's process.
+//! No cleanup is needed: the kernel removes all of this with the namespaces of the test's process.
 
 use std::fs;
 use std::io::Write;
@@ -14,8 +14,7 @@ use mokv_test_support::skip::{self, Requirement};
 use super::Setup;
 use super::security::{self, Endpoint, Security};
 
-/// The members have the addresses from 1 on in this network, which is reserved for tests (RFC
-/// 2544).
+/// The /24 network of the members, whose addresses start at .1. It is reserved for benchmarks and tests (RFC 2544).
 const NETWORK: &str = "198.18.0";
 const RPC_PORT: u16 = 8400;
 const PEER_PORT: u16 = 8401;
@@ -28,22 +27,22 @@ const QUEUE_MS: u64 = 200;
 /// The directory where the volumes are mounted.
 const VOLUMES: &str = "/run/volumes";
 
-/// The faults of a member's link.
+/// The faults of one member's network link.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Link {
-    /// The members from which it receives nothing.
+    /// The peers from which the member receives nothing.
     pub(super) cut: Vec<usize>,
-    /// The share of all packets that are lost on their way to it.
+    /// The percentage of the member's incoming packets that are dropped.
     pub(super) loss_percent: u64,
-    /// The members from which it receives no full-size packets.
+    /// The peers from which the member receives no full-size packets, as with an MTU black hole.
     pub(super) narrow: Vec<usize>,
-    /// The members from which it receives no UDP.
+    /// The peers from which the member receives no UDP.
     pub(super) without_udp: Vec<usize>,
-    /// The limit of the rate at which it sends.
+    /// The limit on the member's sending rate, in Mbit/s.
     pub(super) mbits: Option<u64>,
 }
 
-/// Requires the programs and the features of the kernel that this module uses.
+/// Checks that the programs and kernel features that this module needs are available.
 pub(super) fn available() -> Requirement {
     let probe = |what, script| {
         let unshare = "unshare --map-root-user --net --mount --pid --fork --mount-proc";
@@ -57,7 +56,7 @@ pub(super) fn available() -> Requirement {
 
 /// Creates the bridge, with an address for the test's process.
 pub(super) fn open() {
-    // `ip netns` keeps the names of namespaces there.
+    // `ip netns` stores the names of namespaces below `/run`, so mount a private, writable one.
     run("mount", &["-t", "tmpfs", "tmpfs", "/run"], "");
     fs::create_dir_all("/run/netns").expect("it was just mounted");
     let commands = format!(
@@ -151,7 +150,7 @@ fn make_namespace(name: &str, host: &str) {
     run("ip", &["-netns", name, "-batch", "-"], &inside);
 }
 
-/// Sets the faults of the link of the member `name`, and ends the previous ones.
+/// Replaces the faults on the link of the member `name` by those in `link`.
 pub(super) fn set_link(name: &str, link: &Link) {
     let sources: Vec<String> = link.cut.iter().map(|number| host(*number)).collect();
     let mut rules = String::new();
@@ -184,7 +183,7 @@ pub(super) fn set_link(name: &str, link: &Link) {
     run("tc", &["-netns", name, "-batch", "-"], &format!("qdisc replace dev eth0 root {queue}\n"));
 }
 
-/// Returns how many packets to the member `name` a partition has dropped, and how many were lost.
+/// Returns how many packets to the member `name` were dropped by a partition, and how many by random loss.
 pub(super) fn dropped_packets(name: &str) -> [u64; 2] {
     let rules = run("ip", &["netns", "exec", name, "nft", "list", "ruleset"], "");
     ["ip saddr", "numgen"].map(|condition| {

@@ -1,10 +1,10 @@
-//! Turns on TLS and access control, connects clients, and checks that strangers are refused.
+//! Enables TLS and access control in a chaos cluster, connects clients, and checks that unauthenticated calls are rejected.
 //!
 //! | caller                    | proves its identity with                      | may                   |
 //! |---------------------------|-----------------------------------------------|-----------------------|
 //! | clients, watchers, leases | a token of alice                              | use all keys          |
-//! | the nemesis               | a token of root and an administrator's cert   | change the members    |
-//! | a stranger at each member | nothing                                       | nothing, in any fault |
+//! | the fault injector        | a token of root and an administrator's cert   | change the members    |
+//! | an anonymous client       | nothing                                       | nothing, in any fault |
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -32,9 +32,9 @@ use tokio_rustls::TlsConnector;
 use super::{WRONG_ANSWER, network};
 
 const USER: &str = "alice";
-/// The common name in the certificate of the nemesis.
+/// The common name in the client certificate of the fault injector.
 const ADMIN: &str = "ops";
-/// Tokens end soon, so that clients must log in again after a restart or a move to another member.
+/// Tokens expire quickly, so that clients must log in again after a restart or a move to another member.
 const SETTINGS: &str = "auth-token-ttl: 5s\nbcrypt-cost: 4\n";
 const WINDOW_BYTES: u32 = 1 << 20;
 const STRANGER_KEY: &str = "k0";
@@ -46,7 +46,7 @@ const UNAUTHENTICATED: u32 = 16;
 pub(super) struct Security {
     trust: ClientTlsConfig,
     connector: TlsConnector,
-    /// The token of the calls that use no `Client`, from the latest login at any member.
+    /// The token from the latest login at any member. Raw gRPC calls use it; a `Client` logs in by itself.
     token: Mutex<String>,
 }
 
@@ -89,8 +89,7 @@ pub(super) struct Endpoint {
 }
 
 impl Endpoint {
-    /// Returns the options of a client of this member. With discovery, calls to other members
-    /// would hide its faults.
+    /// Returns the options for a client that uses only this member. Discovery is off, because failing over to other members would hide this member's faults.
     pub(super) fn options(&self) -> Options {
         let tls = self.security.as_ref().map(|security| security.trust.clone());
         Options { discover: false, tls, ..Options::default() }
@@ -108,7 +107,7 @@ impl Endpoint {
         }
     }
 
-    /// Opens an HTTP/2 connection. Dropping the set closes it.
+    /// Opens an HTTP/2 connection. Dropping the returned `JoinSet` closes it.
     pub(super) async fn connect(&self) -> io::Result<(SendRequest<Bytes>, JoinSet<()>)> {
         let socket = TcpStream::connect(&self.addr).await?;
         socket.set_nodelay(true)?;
@@ -145,7 +144,7 @@ impl Endpoint {
         })
     }
 
-    /// Makes a call as the user. Repeats it only once, and only if its token was refused.
+    /// Makes a call as the user. Retries once if the token was rejected, and never otherwise.
     pub(super) async fn call(&self, method: Method, message: &[u8]) -> Option<Answer> {
         let mut answer = self.send(method, self.token(), message).await.ok()?;
         if answer.status == Some(UNAUTHENTICATED) {
@@ -169,12 +168,12 @@ impl Endpoint {
     }
 }
 
-/// Returns whether a response refuses a new watch for its token.
+/// Returns whether `response` rejects a new watch because of its token.
 pub(super) fn refuses_token(response: &pb::WatchResponse) -> bool {
     response.created && response.canceled && response.cancel_reason.contains(BAD_TOKEN)
 }
 
-/// Panics at an error that no fault explains: the user has the right password and all keys.
+/// Panics if `error` is an authentication or permission error. No fault explains one, because the user has the correct password and access to all keys.
 pub(super) fn assert_admitted(error: &Error) {
     let is_wrong_password = error.is_unauthenticated() && error.to_string().contains("password");
     assert!(!error.is_permission_denied() && !is_wrong_password, "{WRONG_ANSWER}{USER}: {error}");

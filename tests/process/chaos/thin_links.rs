@@ -1,5 +1,4 @@
-//! Writes the largest values over links of 10 Mbit/s, each of which needs a second for one, and over
-//! links that drop full-size packets. Also tests the warning about a path that drops UDP.
+//! Tests clusters on poor networks. It writes values of the maximum size over links of 10 Mbit/s, where each value takes a second, and over links that drop full-size packets. It also tests the warning about a path that drops UDP.
 
 use mokv_test_support::binary::mokv;
 use mokv_test_support::cli::run;
@@ -59,7 +58,7 @@ async fn with_a_black_hole() {
     let large = move |client: mokv_client::Client| async move {
         client.set("large", vec![0; 500_000]).await
     };
-    // A busy link gets a second connection for heartbeats.
+    // Write enough that the busy links open their second connection, which carries heartbeats.
     for _ in 0..20 {
         large(client_of(&cluster, leader)).await.expect("it is written");
     }
@@ -113,7 +112,7 @@ async fn start() -> (Cluster, TempDir) {
     (network::start_cluster(setup, logs.path()).await.0.patient(), logs)
 }
 
-/// Runs an ignored test within namespaces of its own, once no other cluster runs.
+/// Waits until no other cluster runs, and then runs an ignored test in its own namespaces.
 fn passes_isolated(test: &str) {
     let _turn = Cluster::empty();
     let status = super::isolated(test).status();

@@ -1,8 +1,6 @@
 //! Runs watchers that move from member to member, and checks their responses.
 //!
-//! The acknowledged writes and the events of all watchers form one log. Each response must be exactly
-//! the next part of that log. So events are ordered, complete, sent once and in whole revisions, and
-//! progress passes no event.
+//! The acknowledged writes and the events of all watchers are merged into one log. Each response must be exactly the next part of that log. This shows that events are ordered, complete, sent once and in whole revisions, and that no progress notification skips an event.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -25,7 +23,7 @@ use super::leases;
 use super::security::{self, Endpoint};
 
 const ALL_KEYS: Range<&str> = "a".."z";
-/// The keys of each watcher. Those of leases rarely change, so their watcher resumes from progress.
+/// The key range of each watcher. Leased keys rarely change, so their watcher usually resumes from a progress notification.
 pub(super) const WATCHED: [Range<&str>; 3] = [ALL_KEYS, "k2".."k3", leases::KEYS];
 /// The longest time for which a watcher stays at a member.
 const MAX_STAY_MS: u64 = 4000;
@@ -41,7 +39,7 @@ type Log = BTreeMap<u64, BTreeMap<String, Option<Value>>>;
 pub(super) enum Response {
     Events(Vec<Event>),
     Progress(u64),
-    /// The history begins at this revision.
+    /// The requested revision was compacted. The history now begins at this revision.
     Compacted(u64),
 }
 
@@ -96,13 +94,13 @@ pub(super) async fn run(
             recorded.watches[watcher].push(Received { at_us, member, response });
         };
         let stay = Duration::from_millis(prng.below(MAX_STAY_MS));
-        // Faults end streams in many ways. A watcher that never catches up fails the round.
+        // Ignore the result, because faults end streams in many ways. A watcher that never catches up fails the round later.
         let _ = timeout(stay, watch(&endpoints[member], request, record)).await;
         sleep(INTERVAL).await;
     }
 }
 
-/// Watches at one member, and asks it for progress, until the stream ends.
+/// Watches at one member and regularly requests progress notifications, until the stream ends.
 async fn watch(
     endpoint: &Endpoint,
     request: WatchCreateRequest,
@@ -199,7 +197,7 @@ fn check_response(
     if response.events() != expected {
         return Err(format!("should have had {expected:?}"));
     }
-    // This finds a missed expiry, or a missed write whose answer was lost.
+    // A watcher of all keys must see every revision. This detects a missed lease expiry, or a missed write whose response was lost.
     let first_write = log.keys().next().map_or(end, |first| next.max(*first));
     match (first_write..end).find(|revision| !log.contains_key(revision)) {
         Some(revision) if *keys == ALL_KEYS => Err(format!("skipped revision {revision}")),
@@ -237,7 +235,7 @@ fn log_of(history: &History, watches: &Watches) -> Result<Log, String> {
     Ok(log)
 }
 
-/// Returns the keys that the call at a position of the history writes, and their value.
+/// Returns the keys and the value that `call` writes. `id` is the call's position in the history.
 fn changes_of(id: usize, call: Call) -> (Vec<String>, Option<Value>) {
     match call {
         Call::Set { key, value } => (vec![key.to_string()], Some(value)),
@@ -254,7 +252,7 @@ mod tests {
     use super::Response::{Compacted, Events, Progress};
     use super::*;
 
-    /// Checks a watcher of all keys against two answered writes, a lost answer and a refusal.
+    /// Checks the responses of a watcher of all keys against a history of four writes: two acknowledged, one with an unknown outcome, and one rejected.
     fn verdict(responses: Vec<Response>) -> Result<(), String> {
         let set = |id| Call::Set { key: Key(1), value: Value(id) };
         let mut history = History::new();
@@ -272,7 +270,7 @@ mod tests {
         check(&history, &[watch.collect(), Vec::new(), Vec::new()])
     }
 
-    /// Returns a response with some of the true events.
+    /// Returns a response with the correct events at `positions`.
     fn events(positions: &[usize]) -> Response {
         let a = "lease/1/a";
         let b = "lease/1/b";

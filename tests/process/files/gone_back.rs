@@ -1,4 +1,4 @@
-//! Tests the followers of keys when their cluster goes back, and the slips that would replace all files.
+//! Tests the clients that keep a copy of keys (`mokv pull`, caches and mirrors) when their cluster is rolled back or comes back empty. Also tests the user errors that would replace all pulled files.
 
 use mokv_client::{Cache, Error, Keys, Mirror};
 use mokv_test_support::coordination::Running;
@@ -32,7 +32,7 @@ async fn set_all(client: &Client, names: &str, value: &'static str) {
     }
 }
 
-/// Drops all history, and ends each watch that is behind.
+/// Compacts all history, which cancels every watch that is behind.
 async fn compact(client: &Client) {
     client.compact(client.set("other", "").await.unwrap()).await.unwrap();
 }
@@ -54,7 +54,7 @@ async fn until_cached(cache: &Cache, keys: usize, has_gone_back: bool) {
     .await;
 }
 
-/// Returns the command at the end of an error.
+/// Returns the command that an error message suggests at its end.
 fn advice(ran: &Ran) -> &str {
     ran.stderr.rsplit('`').nth(1).unwrap()
 }
@@ -79,7 +79,7 @@ async fn followers_keep_their_state_until_half_of_the_keys_are_back() {
         desk.until_has(log, "the cluster has gone back").await;
     }
 
-    // Neither a higher revision nor the loss of the history ends that. The watch still reports what happens now.
+    // The copies keep their old state even after the revision has risen and the history is compacted. The watch still reports new changes.
     desk.until_has("watched", "PUT\tapp/a\tearly").await;
     set_all(&client, "x x x x x x", "").await;
     client.delete("app/x").await.unwrap();
@@ -140,7 +140,7 @@ async fn followers_take_a_delete_a_restore_and_the_end_of_leased_keys() {
     desk.run("pull app out").await.ok();
     assert_eq!(desk.list("out"), "a");
 
-    // After a loss, a restore ends the wait only if it brings half of the keys back.
+    // After a data loss, the copies resume only if a restore brings back at least half of the keys.
     let client = cluster.client();
     set_all(&client, "b", "old").await;
     desk.run("snapshot save half").await.ok();
@@ -171,7 +171,7 @@ async fn a_single_pull_keeps_its_files_until_it_is_forced() {
     set_all(&cluster.client(), "a b c", "old").await;
     desk.run("pull app out --mode 640").await.ok();
 
-    // The second round overtakes the revision of the files, and the third has lost that revision.
+    // In the second round, the cluster's revision passes that of the pulled files. In the third, that revision is compacted.
     let client = wipe(&mut cluster).await;
     let mut refused = None;
     for (names, compacts) in [("a", false), ("a a a a", false), ("a", true)] {
@@ -201,16 +201,16 @@ async fn a_restarted_pull_keeps_its_files_until_half_are_back_or_it_is_forced() 
     set_all(&cluster.client(), "a b c d", "old").await;
     watch_until(&desk, "", "switched").await;
 
-    // 0.11.0 writes the same bytes.
+    // Release 0.11.0 writes the same bytes, so this also covers its state files.
     assert_eq!(desk.read(".out.mokv/last"), "5\0app/\0a\0b\0c\0d\0");
 
-    // At the revision of the files, the new cluster has as many keys.
+    // At the revision of the pulled files, the new cluster has as many keys as the old one had, so the count does not reveal the loss.
     let client = wipe(&mut cluster).await;
     set_all(&client, "a x y z z", "new").await;
     let log = watch_until(&desk, "", "lacks 3 of the 4").await;
     assert!(log.contains("pull --watch --force"), "{log}");
 
-    // The next start finds no sign of the loss in the cluster. It still runs the command for the old files.
+    // After the compaction, the cluster shows no sign of the loss. A restarted pull must still keep the old files, and run its command for them.
     compact(&client).await;
     let mut pull = desk.spawn("pull app out --watch -- /bin/cp out/a loaded");
     desk.until_has("loaded", "old").await;
@@ -221,7 +221,7 @@ async fn a_restarted_pull_keeps_its_files_until_half_are_back_or_it_is_forced() 
     assert_eq!(desk.list("out"), "a b x y z");
     pull.kill();
 
-    // The cluster that had gone back may now lose keys like any other.
+    // The pull has accepted the new cluster, so it now applies ordinary deletes again.
     for key in ["app/x", "app/y", "app/z"] {
         client.delete(key).await.unwrap();
     }
@@ -231,7 +231,7 @@ async fn a_restarted_pull_keeps_its_files_until_half_are_back_or_it_is_forced() 
     set_all(&wipe(&mut cluster).await, "e", "new").await;
     watch_until(&desk, "", "lacks 2 of the 2").await;
 
-    // The schedule has saved the emptied cluster, and the operator restores that backup by mistake.
+    // A scheduled job has backed up the emptied cluster, and the operator accidentally restores that backup.
     desk.run("snapshot save backup").await.ok();
     restore(&mut cluster, &desk, 1000).await;
     watch_until(&desk, "", "lacks 2 of the 2").await;
@@ -250,7 +250,7 @@ async fn followers_that_were_away_notice_an_emptied_cluster_that_has_compacted_t
     desk.run("pull app once").await.ok();
     watch_until(&desk, "", "switched").await;
 
-    // Caches and `watch --initial` are such mirrors. They list only when they are asked.
+    // Caches and `watch --initial` are built on this mirror. It lists the keys only when it is polled, so it stays offline meanwhile.
     let mut mirror = client.mirror(Keys::prefix("app/"));
     mirror.next().await.unwrap();
 
@@ -348,7 +348,7 @@ async fn a_pull_forgets_its_verdict_if_the_same_keys_come_back() {
 
 #[tokio::test]
 async fn a_mirror_holds_back_only_the_deletes_of_lost_keys() {
-    /// Returns the next update as a text, and whether it holds deletes back.
+    /// Returns the mirror's next update as text, and whether the mirror is withholding deletes.
     async fn next(mirror: &mut Mirror) -> (String, bool) {
         let update = loop {
             match timeout(2 * READY_LIMIT, mirror.next()).await.unwrap() {
@@ -372,13 +372,13 @@ async fn a_mirror_holds_back_only_the_deletes_of_lost_keys() {
     let mut mirror = client.mirror(Keys::prefix("app/")).holding_back_deletes();
     assert_eq!(next(&mut mirror).await, ("+a +b +c +d".into(), false));
 
-    // The mirror lists only when it is asked, so it sees each cluster after these writes.
+    // The mirror lists the keys only when it is polled, so it sees each new cluster only after these writes.
     set_all(&wipe(&mut cluster).await, "x y", "new").await;
     assert_eq!(next(&mut mirror).await, ("+x +y".into(), true));
     set_all(&wipe(&mut cluster).await, "z", "new").await;
     assert_eq!(next(&mut mirror).await, ("+z".into(), true));
 
-    // This restore lacks most of the keys too. The delete of `z` follows from it, and from no loss.
+    // The restored cluster also lacks most of the keys. The mirror still deletes `z`, because the restore removed that key, not the data loss.
     restore(&mut cluster, &desk, 1000).await;
     assert_eq!(next(&mut mirror).await, ("+a -z".into(), true));
 

@@ -1,4 +1,4 @@
-//! Tests the bound of `mokv push --prune`, and the undo command that it prints.
+//! Tests the limit on how many keys `mokv push --prune` deletes, and the undo command that it prints.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,7 +18,7 @@ async fn contents(client: &Client) -> Vec<String> {
     Vec::from_iter(pairs.iter().map(|pair| format!("{:?}={:?}", pair.key, pair.value)))
 }
 
-/// Returns the command that a prune has printed.
+/// Returns the undo command that `mokv push --prune` has printed.
 fn undo_command(ran: &Ran) -> &str {
     ran.stderr.lines().find_map(|line| Some(line.split_once(", run: ")?.1)).expect(&ran.stderr)
 }
@@ -189,7 +189,7 @@ async fn the_printed_undo_works_for_any_prefix_and_user_and_shows_no_password() 
     }
 }
 
-/// Passes on the bytes of a connection. The first request with `lost` is applied, but gets no answer.
+/// Relays a connection to the server. The first request that contains `lost` reaches the server, but its response is dropped.
 async fn relay(mut near: TcpStream, addr: String, direct: Client, has_lost: Arc<AtomicBool>) {
     let Ok(mut far) = TcpStream::connect(addr).await else { return };
     let (mut requests, mut to_near) = near.split();

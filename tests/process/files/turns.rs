@@ -1,4 +1,4 @@
-//! Tests pushes that other clients disturb between their read and their write.
+//! Tests `mokv push` when another client writes between the push's read and its write.
 
 use mokv_client::Client;
 use mokv_test_support::cluster::Cluster;
@@ -8,7 +8,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::{Desk, revision, set_leased, start_behind_relay};
 
-/// The content of the file whose transactions wait in the relay.
+/// A marker value. The relay holds back each transaction that contains it.
 const HELD: &str = "held-back";
 
 /// A server behind a relay.
@@ -16,7 +16,7 @@ struct Site {
     desk: Desk,
     /// Calls the server directly.
     client: Client,
-    /// Has a message for each held request. Dropping it lets the request pass.
+    /// Receives a sender for each request that the relay holds back. Dropping the sender lets the request pass.
     held: mpsc::UnboundedReceiver<oneshot::Sender<()>>,
     _cluster: Cluster,
 }
@@ -35,7 +35,7 @@ impl Site {
         Site { desk, client: cluster.client(), held, _cluster: cluster }
     }
 
-    /// Runs a push, and `disturb` before each of its attempts reaches the server.
+    /// Runs a push, and calls `disturb` before each of the push's write attempts reaches the server.
     async fn push(&mut self, line: &str, mut disturb: impl AsyncFnMut(&Desk, &Client)) {
         let disturbances = async {
             while let Some(_request) = self.held.recv().await {
@@ -80,7 +80,7 @@ async fn relay(
 async fn two_pushes_end_as_if_they_had_run_in_turn() {
     let mut site = Site::start().await;
 
-    // No compare has room for the last of 200 keys, so that push needs a second revision.
+    // The transaction has too few compares to guard the last of 200 keys, so a change of that key makes the push need a second revision.
     for (edit, revisions) in [
         ("echo 2 >second/199", 2),
         ("echo 2 >second/new", 2),

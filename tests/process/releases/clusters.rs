@@ -1,8 +1,6 @@
-//! Starts all members of an old cluster together, while clients already call them.
+//! Tests an upgrade in which all members of an old cluster start together, while clients are already calling them.
 //!
-//! Apply ignores users, leases and locks in the formats that lack them. So no such command may enter the log before
-//! the upgrade. `cluster.tar.gz` has the directories of three members that were killed under load, with logs of
-//! different lengths. Its `expected.json` has the revision of each acknowledged key.
+//! In old store formats, applying a command for users, leases or locks has no effect. So no such command may enter the log before the format upgrade. `cluster.tar.gz` has the directories of three members that were killed under load, with logs of different lengths. Its `expected.json` has the revision of each acknowledged key.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -26,7 +24,7 @@ use super::locks::{self, call};
 use super::{FIRST, FIRST_IMPORT, SECOND, V0_3, run};
 
 const NAME: &str = "cluster";
-/// The writes before a follower stops, and after that.
+/// The number of acknowledged writes before a follower is stopped, and again afterwards.
 const ACKS: usize = 150;
 
 #[tokio::test]
@@ -43,7 +41,7 @@ async fn killed_clusters_of_old_formats_start_together_and_ignore_no_write() {
 
         let addrs = numbers.map(|number| cluster.nodes[number].rpc_addr.clone());
         let start = async {
-            // The first member takes calls before it can have a leader.
+            // Start one member first, so that it receives calls before a leader can exist.
             cluster.start_node(0);
             poll::until("it listens", READY_LIMIT, async || cluster.status(0).await).await;
             (1..3).for_each(|number| cluster.start_node(number));
@@ -65,7 +63,7 @@ async fn killed_clusters_of_old_formats_start_together_and_ignore_no_write() {
     }
 }
 
-/// Adds a user, and takes a lease with a key and a lock. Repeats each call until it has its effect.
+/// Adds a user, grants a lease with a key, and takes a lock. Retries each call until it succeeds.
 async fn send(addr: &str, id: i64) {
     let once = |result: Result<(), String>| match result {
         Err(error) if error.contains("already exists") => Ok(()),

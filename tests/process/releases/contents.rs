@@ -1,4 +1,4 @@
-//! Unpacks the recorded data of a release, and writes and lists such data.
+//! Helpers for the data fixtures of releases: unpack a fixture, write test data, and list a cluster's contents.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -18,33 +18,33 @@ use super::{fixtures, run};
 
 pub(super) const EXPECTED: &str = "expected.json";
 
-/// Everything that a client can read.
+/// Everything that a client can read from a cluster. A fixture stores it in `expected.json`.
 #[derive(Default, Deserialize, Serialize)]
 pub(super) struct Contents {
     /// The revision of the last write.
     pub(super) revision: u64,
-    /// The answer to `api.KV/List`.
+    /// The response to `api.KV/List`.
     pub(super) listed: Vec<String>,
     /// All keys at each revision that is not compacted.
     pub(super) history: BTreeMap<u64, Vec<String>>,
     /// The leases, with their keys.
     #[serde(default)]
     pub(super) leases: Vec<String>,
-    /// Access control is on, with the users of `auth::add_users`.
+    /// Set if access control is on, with the users of `auth::add_users`.
     #[serde(default)]
     pub(super) has_users: bool,
-    /// The leases in the queue of each lock. The first one holds it.
+    /// The leases in the queue of each lock. The first lease holds the lock.
     #[serde(default)]
     pub(super) locks: BTreeMap<String, Vec<i64>>,
     /// The members that were added and have not started. Backups do not have them.
     #[serde(default)]
     pub(super) reserved: Vec<String>,
-    /// The quotas with their use, and the users of leases.
+    /// The prefix quotas with their usage, and the owners of leases.
     #[serde(default)]
     pub(super) shares: Vec<String>,
 }
 
-/// Returns a stopped cluster of one member with the files of an archive.
+/// Returns a stopped single-member cluster with the files of a fixture's tarball, and the contents that it must have.
 pub(super) fn unpack(release: &str, name: &str) -> (Cluster, Contents) {
     println!("{name} of {release}");
     let mut cluster = Cluster::empty();
@@ -72,7 +72,7 @@ pub(super) async fn list(client: &Client) -> Vec<String> {
     lines
 }
 
-/// Returns a line for each quota, and for each lease that has a user. Releases before store format 5 have none.
+/// Returns a line for each quota, and for each lease that has an owner. Releases before store format 5 have neither.
 pub(super) async fn shares(client: &Client) -> Vec<String> {
     let quotas = match client.quotas("").await {
         Err(error) if error.is_unimplemented() => return Vec::new(),
@@ -84,7 +84,7 @@ pub(super) async fn shares(client: &Client) -> Vec<String> {
     quotas.chain(users.map(|(id, user)| format!("{id} of {user}"))).collect()
 }
 
-/// Logs the commands of store format 5, if the release has it: quotas, a put that one refuses, and the delete of an own put.
+/// Writes the commands that store format 5 introduced, if the release supports it: quotas, a put that exceeds a quota, and a transaction that deletes a key that it has put.
 pub(super) async fn write_shares(client: &Client, round: usize) {
     match client.set_quota("key/", 1 << (20 + round)).await {
         Err(error) if error.is_unimplemented() => return,

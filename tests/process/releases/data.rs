@@ -1,7 +1,6 @@
 //! Opens the data directories and backups of each release, and compares every key and revision.
 //!
-//! An archive has the data directory `node-0` or the file `backup.mokv`, and `expected.json` with
-//! the answers of the released server.
+//! Each fixture is a tarball with the data directory `node-0` or the file `backup.mokv`, and with `expected.json`, which has the responses of the released server.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -28,7 +27,7 @@ use super::contents::{
 };
 use super::{FIRST, FIRST_IMPORT, SECOND, UNRELEASED, V0_3, V0_12, locks, members, releases, run};
 
-/// Stopped without a snapshot; stopped with one; killed after a restart and several snapshots.
+/// The fixtures of data directories: stopped without a snapshot, stopped with one, and killed after a restart and several snapshots.
 const DIRECTORIES: [(&str, usize); 3] = [("log", 0), ("snapshot", 1), ("killed", 2)];
 const BACKUP: &str = "backup.mokv";
 
@@ -67,7 +66,7 @@ async fn a_released_import_keeps_a_key_that_one_revision_deleted_and_put() {
         }
         let client = client_of(&cluster, 0);
         let present = keys_at(&client, expected.revision).await;
-        // The compacted revision shows a version that is no longer the newest of its key.
+        // Overwrite `b` after the revision that will be compacted, so that the compaction must keep a version that is not the key's newest.
         client.set("z", "value").await.expect("the server takes writes");
         let compacted = client.delete("z").await.expect("the server takes writes").revision;
         let revision = client.set("b", "later").await.expect("the server takes writes");
@@ -78,7 +77,7 @@ async fn a_released_import_keeps_a_key_that_one_revision_deleted_and_put() {
         let expected = Contents { revision, listed, history, leases, ..expected };
         compact(&cluster, compacted).await;
         compare(&cluster, &expected).await;
-        // A replay of the log frees all that is compacted, and so does a backup of the directory.
+        // Replaying the log frees all compacted versions, and so does a backup of the directory. Both must keep the same contents.
         cluster.kill(0);
         start(&mut cluster).await;
         compare(&cluster, &expected).await;
@@ -97,7 +96,7 @@ async fn released_data_directories_are_saved_as_backups() {
             let (mut cluster, expected) = unpack(&release, name);
             run(snapshot(&cluster, "save").arg("--data-dir").arg(&cluster.nodes[0].data_dir));
             if name == "killed" {
-                // Salvage needs no identity, and then finds all the data.
+                // A salvage must work without the identity file, and still recover all data.
                 fs::remove_file(cluster.directory().join(BACKUP)).expect("it was saved");
                 fs::remove_file(cluster.nodes[0].data_dir.join("identity")).expect("it exists");
                 let mut salvage = snapshot(&cluster, "save");
@@ -166,7 +165,7 @@ async fn restore_and_compare(cluster: &mut Cluster, expected: &Contents) {
     compare(cluster, expected).await;
 }
 
-/// Checks the users, if there are any, and turns access control off.
+/// Checks the users, if there are any, and then disables access control.
 async fn unlock(cluster: &Cluster, expected: &Contents) {
     if expected.has_users {
         let addr = &cluster.nodes[0].rpc_addr;
@@ -175,7 +174,7 @@ async fn unlock(cluster: &Cluster, expected: &Contents) {
     }
 }
 
-/// Checks that each candidate gets its lock in turn, with the key that it has.
+/// Checks that each queued candidate gets its lock in order, with its existing key.
 async fn pass_locks_on(cluster: &Cluster, expected: &Contents) {
     let client = client_of(cluster, 0);
     let addr = &cluster.nodes[0].rpc_addr;
@@ -189,7 +188,7 @@ async fn pass_locks_on(cluster: &Cluster, expected: &Contents) {
     }
 }
 
-/// Logs a write that the user may make, and one that is refused, while access control is on.
+/// Writes two entries as a user while access control is on: a permitted put and a denied one.
 async fn write_as_user(addr: &str, round: usize) {
     if round == 0 {
         auth::add_users(addr).await;
@@ -266,7 +265,7 @@ async fn write_through_a_follower(cluster: &mut Cluster) -> u64 {
     revision
 }
 
-/// Writes the archives of a release.
+/// Writes the fixtures of a release.
 pub(super) async fn record(release: &str) {
     let has_history = release != FIRST;
     let has_leases = has_history && release != SECOND;
@@ -291,7 +290,7 @@ pub(super) async fn record(release: &str) {
             revision = write_keys(&client, round).await;
             if has_history {
                 revision = write_transactions(&client, round).await;
-                // The last compaction leaves revisions from before the last snapshot.
+                // Compact only a third, so that revisions from before the last snapshot remain in the history.
                 compact(&cluster, revision / 3).await;
             }
             while round == 1 && count_snapshots(&cluster.nodes[0].data_dir) < snapshots {
@@ -302,7 +301,7 @@ pub(super) async fn record(release: &str) {
                 cluster.kill(0);
                 client = start(&mut cluster).await;
             }
-            // A call that is cancelled leaves the queue. One whose member crashed stays.
+            // A cancelled call leaves the lock's queue. A call whose member was killed stays in it.
             if let Some((lock, mut queue, call)) = waiter {
                 call.abort();
                 queue.pop_if(|_| !is_killed);
@@ -331,7 +330,7 @@ pub(super) async fn record(release: &str) {
     }
 }
 
-/// Writes an archive with the data directory that an import made, and with a backup of it.
+/// Writes a fixture with the data directory that an import of an etcd snapshot created, and with a backup of it.
 pub(super) async fn record_import() {
     let mut cluster = start_from("repeated", "").await;
     let revision = client_of(&cluster, 0).set("new", "value").await.expect("it takes writes");
@@ -342,7 +341,7 @@ pub(super) async fn record_import() {
     run(pack(&cluster, FIRST_IMPORT, "imported").arg(BACKUP));
 }
 
-/// Adds the keys to `contents`, and writes them to their file.
+/// Adds the cluster's keys to `contents`, and writes the result to `expected.json`.
 async fn write_expected(cluster: &Cluster, mut contents: Contents, has_history: bool) {
     let client = client_of(cluster, 0);
     for at in (1..=contents.revision).filter(|_| has_history) {
@@ -353,7 +352,7 @@ async fn write_expected(cluster: &Cluster, mut contents: Contents, has_history: 
     fs::write(cluster.directory().join(EXPECTED), json).expect("the directory is writable");
 }
 
-/// Returns the command that archives the data directory of a stopped member.
+/// Returns the `tar` command that packs the data directory of a stopped member.
 fn pack(cluster: &Cluster, release: &str, name: &str) -> Command {
     // Segments are mostly zeros, which a sparse archive leaves out.
     run(Command::new("find")
@@ -364,8 +363,7 @@ fn pack(cluster: &Cluster, release: &str, name: &str) -> Command {
     command
 }
 
-/// Wins an election, and makes a queue: a holder, a key of etcd's client library, and a call that
-/// waits. Returns the name of the lock, the leases in its queue, and that call.
+/// Wins an election, and fills a lock's queue with a holder, a key in the layout of etcd's client library, and a waiting call. Returns the name of the lock, the leases in its queue, and the waiting call.
 async fn write_locks(cluster: &Cluster, name: String) -> (String, Vec<i64>, JoinHandle<()>) {
     let client = client_of(cluster, 0);
     let addr = cluster.nodes[0].rpc_addr.clone();
@@ -391,7 +389,7 @@ async fn write_keys(client: &Client, round: usize) -> u64 {
     for number in 0..5 {
         set(&format!("key/{round}/{number}"), format!("value {number}").as_bytes()).await;
     }
-    // Concurrent writes share an entry.
+    // Write concurrently, so that several writes share one log entry.
     tokio::join!(set("empty", b""), set("binary", b"\0\xff\n"), set("mökv", b"text"));
     set(&format!("long/{round}"), &[b'x'; 5000]).await;
     for key in [&format!("key/0/{round}"), "missing", "again"] {

@@ -1,4 +1,4 @@
-//! Tests the store format of upgraded clusters and of backups.
+//! Tests when an upgraded cluster moves to a new store format, and which format its backups have.
 
 use std::fs;
 
@@ -43,7 +43,7 @@ async fn the_latest_format_waits_for_the_finish_which_a_command_or_the_time_brin
     poll::until("the leader finishes", READY_LIMIT, is_finished).await;
 }
 
-/// The previous release keeps older data in format 4 until its own upgrade is finalized, which may never have happened.
+/// A cluster of the previous release may still be in store format 4, because that release keeps older data in that format until its own upgrade is finalized.
 #[tokio::test]
 #[ignore = "needs a released executable; run `make upgrade`"]
 async fn an_unfinalized_cluster_gets_quotas_with_its_first_new_leader_and_can_go_back() {
@@ -57,7 +57,7 @@ async fn an_unfinalized_cluster_gets_quotas_with_its_first_new_leader_and_can_go
 
     let client = cluster.client();
     let addr = cluster.nodes[new].rpc_addr.clone();
-    // The command would go on to the leader, and print the answer of the previous release.
+    // Call the new member directly. `mokv` would follow it to the leader, and print the previous release's response.
     let quota = SetQuotaRequest { prefix: "a/".into(), quota_bytes: 1 << 20 };
     let set_quota = async || call::<()>(&addr, "", Method::SetQuota, quota.clone()).await;
     assert_eq!(backup_format(&cluster).await, Format(4));
@@ -104,12 +104,12 @@ async fn a_client_gets_the_backup_format_that_it_states_or_that_of_etcd() {
     }
 }
 
-/// Returns the only member of a cluster of a release, started with these further settings.
+/// Starts this build on the single-member fixture of `release`, with the extra `settings`.
 async fn upgraded(release: &str, settings: &str) -> Cluster {
     started(unpack(release, "log").0, settings).await
 }
 
-/// Starts an unpacked member with these further settings, and turns access control off.
+/// Starts an unpacked member with the extra `settings`, and disables access control.
 async fn started(mut cluster: Cluster, settings: &str) -> Cluster {
     let config = &cluster.nodes[0].config;
     let text = fs::read_to_string(config).expect("it was written") + settings;

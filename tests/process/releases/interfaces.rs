@@ -1,8 +1,6 @@
 //! Fails if a released command, flag, variable, JSON field, metric or Helm value is gone.
 //!
-//! `tests/fixtures/releases/interfaces.txt` has one of them on each line, from all releases.
-//! Recording a release only adds lines. The functions that record a release also describe this
-//! build, which must have all lines of the file.
+//! `tests/fixtures/releases/interfaces.txt` lists these interfaces for all releases, one per line. Recording a release only adds lines. The tests describe this build with the same functions that record a release, and the result must contain every line of the file.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -26,7 +24,7 @@ type Lines = BTreeSet<String>;
 #[test]
 fn released_commands_flags_and_variables_exist() {
     let mut gone = gone(&["usage", "variable"], &usage(""));
-    // The help need not show a flag that has a successor.
+    // A flag that has a replacement may be hidden from the help, as long as the parser still accepts it.
     gone.retain(|line| !line.strip_prefix("usage ").is_some_and(is_accepted));
     assert_eq!(gone, Lines::new());
     assert!(!is_accepted("get --no-such-flag") && !is_accepted("no-such-command"));
@@ -74,7 +72,7 @@ fn released() -> Lines {
     text.lines().map(str::to_owned).collect()
 }
 
-/// Returns the released lines of these kinds that are not `present`.
+/// Returns the released interfaces of the given `kinds` that are missing from `present`.
 fn gone(kinds: &[&str], present: &Lines) -> Lines {
     let mut lines = released();
     for kind in kinds {
@@ -111,7 +109,7 @@ fn usage(command: &str) -> Lines {
     lines
 }
 
-/// Returns whether the parser knows all `words`. The command does not run.
+/// Returns whether the argument parser accepts all `words`. The command does not run.
 fn is_accepted(words: &str) -> bool {
     let output = Command::new(mokv()).args(words.split(' ')).args(["--help", "--help"]).output();
     let output = output.expect("mokv can be started");

@@ -1,7 +1,6 @@
-//! Upgrades a data directory in each state of src/replica/startup/table.rs. This build must keep the data, or refuse.
+//! Upgrades a data directory in each state of src/replica/startup/table.rs. This build must either keep the data or fail to start.
 //!
-//! `make upgrade` has the previous release produce each [`State`] from each [`Origin`], and also goes back.
-//! `make test-all` opens those that `life-cycle.tar.gz` has recorded.
+//! `make upgrade` uses the previous release to produce each [`State`] from each [`Origin`], and also tests the downgrade. `make test-all` opens the states that are recorded in `life-cycle.tar.gz`.
 
 mod produce;
 
@@ -23,41 +22,42 @@ use super::{
 
 const FILE: &str = "life-cycle.tar.gz";
 const FORCE: &str = "--force-new-cluster";
-/// The value that the release has written to the key `kept`. The restore of `etcdutl` has `v`.
+/// The value that the release has written to the key `kept`. After a restore by `etcdutl`, the value is `v` instead.
 const VALUE: &str = "released";
 
-/// The way in which a cluster of three began, under etcd's flags.
+/// The way in which a three-member cluster with etcd's flags was created. The variants' names are part of the fixtures' paths.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, VariantArray)]
 enum Origin {
     Empty,
-    /// It has adopted a restore of `etcdutl`.
+    /// The cluster has adopted a restore by `etcdutl`.
     Adopted,
-    /// It was imported beside the files of a used etcd.
+    /// The cluster was imported from a snapshot, next to the files of an etcd that had run.
     Imported,
-    /// Release 0.3.0 has ignored a restore of `etcdutl` beside its data.
+    /// Release 0.3.0 has ignored a restore by `etcdutl` next to its own data.
     Ignored,
-    /// Release 0.3.0 has adopted a restore, and the upgrade is unfinished.
+    /// Release 0.3.0 has adopted a restore, and the upgrade from it is not finalized.
     Upgraded,
-    /// It has replaced a frozen etcd in place.
+    /// The cluster has replaced a frozen etcd in place.
     Migrated,
 }
 
-/// The state of the server `a`.
+/// The state of the data directory of the server `a`. The variants' names are part of the fixtures' paths, so they cannot be renamed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, VariantArray)]
 enum State {
-    /// It has no cluster.
+    /// The server has no cluster yet.
     Searching,
-    /// It has stored a pledge or a first entry.
+    /// The server is bootstrapping a cluster, and has stored a Paxos promise or a first log entry.
     Founding,
-    /// It has the id of a cluster, and no data.
+    /// The server has the id of a cluster, but no data.
     Blank,
     Member,
     Healing,
     Left,
     Removed,
     Forced,
-    /// A force has not replaced its files yet.
+    /// A forced recovery was interrupted before it replaced the server's files.
     Interrupted,
+    /// A forced recovery of another member has fenced the server.
     Superseded,
     Restored,
     RestoredByEtcdutl,
@@ -70,7 +70,7 @@ fn states(release: &str, origin: Origin) -> Vec<State> {
         (Origin::Migrated, _) if [V0_3, V0_4].contains(&release) => false,
         (Origin::Upgraded, _) | (_, State::Superseded) if release == V0_3 => false,
         (_, State::Searching | State::Founding | State::Blank) => origin == Origin::Empty,
-        // Without other data, each release adopts the restore.
+        // Once a member's own data is gone, every release adopts the restore, so it cannot stay ignored.
         (Origin::Ignored, State::Left | State::Removed) => false,
         (Origin::Ignored, _) => release == V0_3,
         _ => true,
@@ -78,7 +78,7 @@ fn states(release: &str, origin: Origin) -> Vec<State> {
     State::VARIANTS.iter().copied().filter(is_known).collect()
 }
 
-/// Returns those that have a fixture. `states.tar.gz` has further ones of release 0.3.0.
+/// Returns the states that have a fixture. `states.tar.gz` has more states of release 0.3.0.
 fn recorded(release: &str, origin: Origin) -> Vec<State> {
     match (release, origin) {
         (V0_3, Origin::Empty) => vec![State::Founding, State::RestoredByEtcdutl],
@@ -160,13 +160,13 @@ async fn each_state_of_a_release_is_upgraded_and_downgraded() {
             println!("{} of {release}", name(origin, state));
             let mut site = produce::state(release, &cluster, state).await;
             let names = upgrade(&mut site, release, state).await;
-            // A cluster that this build creates, or takes over from etcd, has the new format at once.
+            // Skip the downgrade: a cluster that this build creates, or adopts from etcd, starts with the new format.
             if matches!(state, State::Founding | State::RestoredByEtcdutl) {
                 continue;
             }
             downgrade(&mut site, release, names).await;
             if state == State::Member {
-                // A copy changes the times of etcd's files.
+                // Simulate a copy of the directory, which changes the modification times of etcd's files.
                 site.servers.remove(&'a');
                 shell(&site, "touch -c a.etcd/member/wal/*");
                 site.start('a', names, "");
@@ -193,7 +193,7 @@ async fn record_states() {
             shell(&all, &format!("mkdir {to}; cp -a --sparse=always '{from}'/?.etcd {to}"));
         }
     }
-    // Other formats round the times of files to seconds.
+    // Other tar formats would round the modification times to seconds.
     let file = fixtures().join(release).join(FILE);
     shell(&all, &format!("tar --format=posix -Sczf '{}' *-*", file.display()));
 }
@@ -206,7 +206,7 @@ async fn upgrade_recorded(release: &str) {
     }
 }
 
-/// Starts this build, follows the advice of a refusal, and checks the data. Returns the servers that run.
+/// Starts this build, follows the advice in its error if it does not start, and checks the data. Returns the names of the running servers.
 async fn upgrade(site: &mut Site, release: &str, state: State) -> &'static str {
     site.install(&mokv());
     let (named, names, flags, value) = match state {
@@ -270,7 +270,7 @@ async fn downgrade(site: &mut Site, release: &str, names: &str) {
     read(site, release).await;
 }
 
-/// Checks that `a` does not start, and then runs a script.
+/// Checks that `a` fails to start with `text` in its error, and then runs the script `remedy`.
 async fn refused(site: &mut Site, text: &str, remedy: &str) {
     site.start('a', "abc", "");
     let (code, log) = site.until_exit('a').await;

@@ -1,4 +1,4 @@
-//! Calls the services Lock and Election, which the client crate does not use.
+//! Calls etcd's Lock and Election services directly, because the client crate does not use them.
 
 use bytes::Bytes;
 use mokv::proto::v3electionpb::CampaignRequest;
@@ -42,7 +42,7 @@ pub(super) async fn campaign(addr: &str, name: &str, lease: i64) {
     call::<()>(addr, "", Method::Campaign, request).await.expect("the server serves");
 }
 
-/// Returns the leases in a queue, with that of the holder first, and the revision of the store.
+/// Returns the leases in a lock's queue, the holder's first, and the revision of the store.
 pub(super) async fn queue(client: &Client, name: &str) -> (Vec<i64>, u64) {
     let key = Bytes::from(format!("{name}/"));
     let range_end = prefix_end(&key);

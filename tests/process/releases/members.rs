@@ -1,4 +1,4 @@
-//! Writes and reads the members that a tool has added, and that have not started.
+//! Adds and lists reserved members: those that were added through the member API and have not started yet.
 
 use mokv_client::etcdserverpb::cluster_client::ClusterClient;
 use mokv_client::etcdserverpb::{MemberAddRequest, MemberListRequest};
@@ -9,7 +9,7 @@ pub(super) async fn reserve(addr: &str) {
     client.member_add(MemberAddRequest { peer_urls, is_learner: true }).await.expect("it is new");
 }
 
-/// Returns a line for each such member.
+/// Returns a line for each member that was added and has not started.
 pub(super) async fn reserved(addr: &str) -> Vec<String> {
     let mut client = ClusterClient::connect(format!("http://{addr}")).await.expect("it serves");
     let list = client.member_list(MemberListRequest { linearizable: true }).await;

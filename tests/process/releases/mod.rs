@@ -1,8 +1,6 @@
 //! Tests that the data and the interfaces of each release keep working.
 //!
-//! `tests/fixtures/releases/COMMIT/` has what the binary of that release wrote and answered.
-//! [`record`] makes these files once; they never change afterwards. It also adds the release's
-//! interfaces to `tests/fixtures/releases/interfaces.txt`.
+//! `tests/fixtures/releases/COMMIT/` has the files that the executable of that release wrote, and its responses. [`record`] creates these fixtures once; they never change afterwards. It also adds the release's interfaces to `tests/fixtures/releases/interfaces.txt`.
 
 mod clusters;
 mod contents;
@@ -29,10 +27,10 @@ use mokv_test_support::environment::root;
 /// The first release. It has single keys, without history or backups.
 const FIRST: &str = "45b0ea4";
 
-/// The second release, which has the same version. It has history, but no leases or users.
+/// The second release, which has the same version number as the first. It has history, but no leases or users.
 const SECOND: &str = "4694981";
 
-/// The release whose import could write a delete and a put of one key, and then lost that key.
+/// The release whose import could write a delete and a put of one key in one revision, and then lost that key.
 const FIRST_IMPORT: &str = "576a86a";
 
 const V0_3: &str = "b2ae629";
@@ -49,7 +47,7 @@ const V0_12: &str = "55c712dc";
 /// The only release with which this build forms a cluster.
 const PREVIOUS: &str = V0_12;
 
-/// The fixtures of formats that no release has yet. They have data, but no interfaces.
+/// The directory of fixtures for formats that are not released yet. They have data, but no interfaces.
 const UNRELEASED: &str = "unreleased";
 
 #[tokio::test]
@@ -76,7 +74,7 @@ fn the_version_has_the_commit_and_the_formats_on_request() {
     let (commit, formats) = rest.expect("the second line has the commit");
     assert!(formats.starts_with("WAL formats: 1 to 5\nsnapshot formats: 1 to "), "{long}");
     assert!(formats.ends_with("\narchive formats: 1 to 2\n"), "{long}");
-    // Only a release build knows its commit. `make install-test` requires that.
+    // Only a release build has its commit embedded. `make install-test` checks that it does.
     if commit != "unknown" {
         assert_eq!(run(Command::new("git").args(["cat-file", "-t", commit])), "commit\n");
     }

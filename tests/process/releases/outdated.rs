@@ -1,6 +1,6 @@
-//! Mixes this build with releases before the previous one. `make upgrade` runs these tests.
+//! Tests clusters that mix this build with releases older than the previous one. `make upgrade` runs these tests.
 //!
-//! The handshake refuses both for their store format. The simulator covers a release that only its profile shows.
+//! The peer handshake rejects both of the releases tested here because of their store format. The simulator covers an outdated release that passes the handshake and is detected only by its peer info.
 
 use std::sync::{Arc, Mutex};
 
@@ -14,7 +14,7 @@ use rustix::process::Signal;
 use super::{V0_3, V0_11, executable};
 
 const STEP: &str = "a release before 0.12.0; upgrade all members to 0.12.0 first, or stop all and upgrade them together";
-/// The writes between two steps.
+/// The number of acknowledged writes to wait for between two steps.
 const ACKS: usize = 100;
 
 #[tokio::test]

@@ -27,18 +27,18 @@ use super::contents::{fill_log, write_leases};
 use super::{PREVIOUS, executable, locks};
 
 const WRITERS: usize = 4;
-/// The writes between two steps.
+/// The number of acknowledged writes to wait for between two steps.
 const ACKS: usize = 100;
-/// The time to live of the leases that are renewed. The test lasts longer.
+/// The TTL of the leases that are renewed. The test lasts longer, so they would expire if renewals stopped working.
 const SHORT_TTL: Duration = Duration::from_secs(15);
 const LONG_TTL: Duration = Duration::from_hours(1);
-/// The time limit for a turn at a lock, whose holder may wait for its member to start.
+/// The time limit for acquiring a lock. It is long because the holder may be waiting for its member to restart.
 const TURN_LIMIT: Duration = Duration::from_mins(2);
 /// The prefix of the keys of leases and locks.
 const LEASED: &str = "app/leased/";
 /// The lock that one client holds during the whole upgrade, while others wait.
 const HELD: &str = "app/leased/held";
-/// The lock that clients take in turn.
+/// The lock that clients repeatedly acquire and release.
 const CONTENDED: &str = "app/leased/contended";
 
 #[tokio::test]
@@ -53,7 +53,7 @@ async fn members_are_upgraded_one_at_a_time() {
             fill_log(&cluster.client(), false).await;
             ledger.lock().expect("no writer panics").other_revisions += 2;
         };
-        // Each member gets writes, so that each release forwards to the other.
+        // Write through each member, so that each release forwards writes to the other.
         let writers = [0, 1, 2].map(|number| {
             Writers::start(&ledger, &client_of(&cluster, number), &format!("at-{number}"), WRITERS)
         });
@@ -94,7 +94,7 @@ async fn members_are_upgraded_one_at_a_time() {
 async fn snapshots_are_transferred_to_and_from_a_release() {
     for (sender, receiver) in [(mokv(), released()), (released(), mokv())] {
         let mut cluster = Cluster::empty();
-        // A cluster that this release creates has a format that the previous one lacks.
+        // Bootstrap with the previous release, which could not read the format of a cluster that this build creates.
         cluster.binary = released();
         let mut cluster = cluster.grow(1).await;
         cluster.stop(0, Signal::TERM).await;
@@ -131,8 +131,7 @@ async fn leases_locks_and_users_outlast_an_upgrade() {
     }
 }
 
-/// Runs `steps` on a cluster of the previous release, with writers, leases, locks and users. The steps must add a user
-/// for each member. Checks that nothing is lost, and turns access control off.
+/// Runs `steps` on a cluster of the previous release, with writers, leases, locks and users. The steps must add a user for each member. Afterwards, checks that nothing was lost, and disables access control.
 async fn under_load(
     steps: impl AsyncFnOnce(&Load, &mut Cluster, &Writers),
 ) -> (Cluster, Arc<Mutex<Ledger>>) {
@@ -181,7 +180,7 @@ async fn upgrade(load: &Load, cluster: &mut Cluster, signal: Signal, writers: &W
     restart(cluster, 0, signal, &load.root, writers).await;
 }
 
-/// Restarts a member with the cluster's executable, and lets it and the next member lead.
+/// Restarts a member with the cluster's executable, and then transfers leadership to it and to the next member.
 async fn restart(
     cluster: &mut Cluster,
     number: usize,
@@ -200,21 +199,21 @@ async fn restart(
     }
 }
 
-/// The position of the holder's lease among the renewed ones, after that of each member's waiter.
+/// The index of the lock holder's lease in `Load::renewed`. The leases of the three waiters, one per member, come first.
 const HOLDER: usize = 3;
 
-/// The leases and locks of a user, while access control is on.
+/// A workload of leases and locks, run as a user while access control is on.
 struct Load {
     addrs: Vec<String>,
     root: Client,
     alice: Client,
-    /// The token that the release gave to alice.
+    /// The token that the previous release issued to alice.
     token: String,
     /// The leases in the queue of [`HELD`].
     renewed: Vec<KeepAlive>,
     /// A long lease that is never renewed.
     idle: i64,
-    /// The turns at [`CONTENDED`], by member.
+    /// The number of times that [`CONTENDED`] was acquired through each member.
     turns: [Cell<usize>; 3],
     is_taken: Cell<bool>,
     is_ending: Cell<bool>,
@@ -245,7 +244,7 @@ impl Load {
         load
     }
 
-    /// Calls Lock on a member until that succeeds, and checks that the lease is the first.
+    /// Calls Lock on a member until it succeeds, and checks that `lease` is first in the lock's queue.
     async fn acquire(&self, number: usize, name: &str, lease: i64) -> Bytes {
         let limit = if name == HELD { LONG_TTL } else { TURN_LIMIT };
         let lock = async || locks::lock(&self.addrs[number], &self.token, name, lease).await;
@@ -260,7 +259,7 @@ impl Load {
         locks::unlock(&self.addrs[number], &self.token, key).await;
     }
 
-    /// Takes a lock again and again. Each turn has its own lease, so a late retry changes no other.
+    /// Acquires and releases the contended lock in a loop. Each acquisition uses a new lease, so that a late retry cannot affect another acquisition.
     async fn take_turns(&self, number: usize) {
         while !self.is_ending.get() {
             let grant = async || self.alice.grant(LONG_TTL).await;
@@ -291,7 +290,7 @@ impl Load {
         locks::call::<()>(addr, &root, Method::UserAdd, user).await.expect("the name is new");
     }
 
-    /// Checks that each member grants locks and knows the user, and that no lease or lock is lost.
+    /// Checks that each member grants locks and accepts the user, and that no lease or lock was lost.
     async fn check(&self) {
         for (addr, turns) in self.addrs.iter().zip(&self.turns) {
             auth::assert_guarded(addr, &self.token).await;
@@ -311,7 +310,7 @@ impl Load {
         }
     }
 
-    /// Checks that the leases have aged, and lets the clients of the locks end.
+    /// Checks that the upgrade did not reset the TTLs of leases, and then signals the lock clients to stop.
     async fn end(&self) {
         poll::until("a lease without renewals expires", SHORT_TTL + READY_LIMIT, async || {
             let found = self.alice.get(format!("{LEASED}expiring")).await;
@@ -321,13 +320,13 @@ impl Load {
         self.check().await;
         let left_s = self.alice.time_to_live(self.idle, false).await.expect("it has time left").ttl;
         assert!(left_s.cast_unsigned() <= (LONG_TTL - SHORT_TTL).as_secs(), "its time began again");
-        // The holder's key may be of an earlier format. A retry finds it.
+        // The holder's key may date from an earlier store format. Repeating the Lock call must find that key.
         let key = self.acquire(0, HELD, self.renewed[HOLDER].lease().id).await;
         self.is_ending.set(true);
         locks::unlock(&self.addrs[0], &self.token, key).await;
     }
 
-    /// Ends all leases and access control. Returns the number of revisions that the load has made.
+    /// Revokes all leases and disables access control. Returns the number of revisions that the workload has created.
     async fn finish(self) -> u64 {
         for lease in self.root.leases().await.expect("the cluster serves") {
             self.revoke(lease).await;

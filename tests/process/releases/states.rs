@@ -16,7 +16,7 @@ use super::{V0_3, fixtures, run};
 
 const FORCE: &str = "--force-new-cluster";
 
-/// The state, its servers, their flags, and what `mokv doctor` says of `a`.
+/// For each state: its name, its servers, their flags, and what `mokv doctor` reports about the server `a`.
 const STATES: [(&str, &str, &str, &str); 7] = [
     ("restored", "a", "", "restored, and in no cluster yet"),
     ("forced", "a", FORCE, "member of the forced cluster"),

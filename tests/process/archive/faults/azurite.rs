@@ -1,4 +1,4 @@
-//! Tests `az://` on Azurite, Microsoft's emulator, with each kind of credentials.
+//! Tests `az://` archives on Azurite, Microsoft's emulator of Azure Storage, with each kind of credentials.
 
 use std::fs;
 use std::process::Command;
@@ -19,7 +19,7 @@ fn sign(text: &str) -> String {
     BASE64_STANDARD.encode(tag).replace('+', "%2B").replace('=', "%3D")
 }
 
-/// Returns a SAS token for the whole account. Azurite fails to delete with one.
+/// Returns a SAS token for the whole storage account. Azurite cannot delete blobs with such a token.
 fn account_sas() -> String {
     let signature = sign("account\nrwl\nb\nsco\n\n2100-01-01\n\n\n2019-12-12\n");
     format!("?sv=2019-12-12&ss=b&srt=sco&sp=rwl&se=2100-01-01&sig={signature}")
@@ -68,7 +68,7 @@ async fn start() -> (Site, Service) {
     (site, azurite)
 }
 
-/// Starts a service that exchanges tokens. Azurite checks their claims, but no signature.
+/// Starts a mock of the service that issues access tokens. Azurite checks a token's claims, but not its signature.
 fn token_service() -> Mock {
     let claims = json!({
         "aud": "https://storage.azure.com", "iss": "https://sts.windows.net/tenant/",

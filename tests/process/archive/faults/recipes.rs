@@ -1,4 +1,4 @@
-//! Follows the manual's recipes for buckets and for etcd, with MinIO and real etcds.
+//! Tests the manual's recipes for archiving to buckets and for archiving etcd, with MinIO and real etcd servers.
 
 use std::fs;
 use std::path::Path;
@@ -12,7 +12,7 @@ use super::{SECRET, Site, served_by_etcd, state, stop};
 const KMS: [(&str, &str); 2] =
     [("AWS_SERVER_SIDE_ENCRYPTION", "aws:kms"), ("AWS_SSE_KMS_KEY_ID", "archive-key")];
 
-/// Creates the bucket `locked`, which keeps every version for a day.
+/// Creates the bucket `locked`, whose object lock retains every object version for a day.
 fn create_locked_bucket(site: &Site) {
     let rule = "<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled><Rule><DefaultRetention>\
                 <Mode>COMPLIANCE</Mode><Days>1</Days></DefaultRetention></Rule></ObjectLockConfiguration>";
@@ -31,7 +31,7 @@ fn create_locked_bucket(site: &Site) {
     }
 }
 
-/// Returns MinIO's files below a path, as text. A small object and its metadata share one.
+/// Returns the contents of MinIO's files below `path`, as text. MinIO stores a small object and its metadata in one file.
 fn stored(path: &Path) -> Vec<String> {
     match fs::read_dir(path) {
         Ok(entries) => entries.flatten().flat_map(|entry| stored(&entry.path())).collect(),

@@ -1,4 +1,4 @@
-//! Has a released executable bring the server `a` into each state of src/replica/startup/table.rs.
+//! Uses a released executable to bring the server `a` into each state of src/replica/startup/table.rs.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};
@@ -17,7 +17,7 @@ use serde_json::json;
 use super::{FORCE, Origin, State, VALUE, shell, start, write};
 use crate::releases::{executable, states};
 
-/// The most tries to kill a server in a state that lasts for milliseconds.
+/// The maximum number of attempts to kill a server in a state that lasts only milliseconds.
 const MAX_TRIES: usize = 20;
 
 /// Returns the stopped members `a`, `b` and `c` of a release.
@@ -29,7 +29,7 @@ pub(super) async fn cluster(release: &str, origin: Origin) -> Site {
         site.unpack_etcdutl();
     }
     if origin == Origin::Imported {
-        // A second log shows that an etcd has served the files.
+        // A second WAL file marks the directory as one that etcd has run on.
         shell(&site, "for it in ?.etcd; do echo used >$it/member/wal/1.wal; done");
         let mut source = Site::new();
         source.install(&executable(release));
@@ -41,7 +41,7 @@ pub(super) async fn cluster(release: &str, origin: Origin) -> Site {
         );
     }
     if origin == Origin::Migrated {
-        // `a` has missed the freeze, so it joins once the others serve.
+        // In this fixture `a` has missed the freeze, so it can join only once the other members serve.
         unpack_frozen(&site, "frozen");
         "bc".chars().for_each(|name| site.start(name, "abc", ""));
         site.until_ready("bc").await;
@@ -58,7 +58,7 @@ pub(super) async fn cluster(release: &str, origin: Origin) -> Site {
     write(&site, VALUE).await;
     "abc".chars().for_each(|name| assert_eq!(site.get(name, "kept", 0), VALUE));
 
-    // Some states keep the data of only one member.
+    // Some states keep the data of only one member, so each member must have all entries on disk.
     for name in "abc".chars() {
         until_stored(&site, name).await;
     }
@@ -97,7 +97,7 @@ pub(super) async fn state(release: &str, cluster: &Site, state: State) -> Site {
     panic!("{release} always leaves the state {state:?} too soon");
 }
 
-/// Returns false if the state has passed before the kill.
+/// Brings `a` into `state`. Returns `false` if the server left the state before it was killed.
 async fn enter(site: &mut Site, state: State) -> bool {
     match state {
         State::Member => {}
@@ -136,7 +136,7 @@ async fn enter(site: &mut Site, state: State) -> bool {
         }
         State::Forced => start(site, "a", FORCE).await,
         State::Interrupted => {
-            // A folder in the place of this mark ends the force after its new files are complete.
+            // A directory in place of this marker file makes the forced recovery fail just after its new files are complete.
             let mark = site.home('a').join("former-member");
             shell(site, &format!("rm -f '{0}'; mkdir '{0}'", mark.display()));
             site.start('a', "a", FORCE);
@@ -166,7 +166,7 @@ async fn enter(site: &mut Site, state: State) -> bool {
     true
 }
 
-/// Kills two of three founders once `a` has stored a first entry.
+/// Kills two of three initial members once `a` has stored a first log entry.
 fn found(site: &mut Site) -> bool {
     shell(site, "rm -r ?.etcd");
     "ab".chars().for_each(|name| site.start(name, "abc", ""));
@@ -175,7 +175,7 @@ fn found(site: &mut Site) -> bool {
     found.is_some_and(|it| it.storage.acceptor().entry.is_some())
 }
 
-/// Kills all servers as soon as a condition holds. Returns whether it still does.
+/// Kills all servers as soon as the condition `holds` is true. Returns whether it is still true afterwards.
 fn kill_when(site: &mut Site, holds: impl Fn(&Site) -> bool) -> bool {
     let deadline = Instant::now() + READY_LIMIT;
     while !holds(site) && Instant::now() < deadline {}

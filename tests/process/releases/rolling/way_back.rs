@@ -1,4 +1,4 @@
-//! Undoes an upgrade under load.
+//! Tests a downgrade to the previous release under load.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -34,14 +34,14 @@ async fn an_upgrade_is_undone() {
     }
 }
 
-/// Takes the data of an upgraded cluster back to the release, in the format of etcd.
+/// Moves the data of an upgraded cluster back to the previous release, through a backup in etcd's format.
 pub(super) async fn go_back_through_etcd_format(cluster: &mut Cluster) {
     run(&mokv(), cluster, "snapshot save last.mokv").await.ok();
     run(&mokv(), cluster, "snapshot convert last.mokv last.db").await.ok();
     restore_in_release(cluster, "last.db").await;
 }
 
-/// Replaces the cluster by one of the release, with the data of a backup.
+/// Replaces the cluster by one of the previous release, restored from the backup `file`.
 async fn restore_in_release(cluster: &mut Cluster, file: &str) {
     cluster.kill_all();
     cluster.nodes.iter().for_each(|it| fs::remove_dir_all(&it.data_dir).expect("it exists"));
@@ -52,7 +52,7 @@ async fn restore_in_release(cluster: &mut Cluster, file: &str) {
     cluster.wait_until_ready().await;
 }
 
-/// Upgrades all members, has them write snapshots, heals one, and goes back.
+/// Upgrades all members, makes them write snapshots, heals one of them, and then downgrades all.
 async fn undo(load: &Load, cluster: &mut Cluster, signal: Signal, writers: &Writers) {
     install(&mokv(), load, cluster, signal, writers).await;
     let before = [0, 1, 2].map(|at| newest_snapshot(cluster, at));
