@@ -1,4 +1,4 @@
-//! Enables access control, with a user who may read and write the prefix of the keys.
+//! Enables access control on a store under test, with a user who may read and write the benchmark's keys.
 
 use mokv::proto::authpb::Permission;
 use mokv::proto::authpb::permission::Type;
@@ -19,19 +19,21 @@ pub(crate) async fn add_users(leader: &Endpoint) -> Result<()> {
         call(leader, "RoleAdd", &request(&[name])).await?;
         call(leader, "UserGrantRole", &request(&[name, name])).await?;
     }
+
     let perm_type = Type::Readwrite.into();
     let perm = Some(Permission { perm_type, key: "0".into(), range_end: "1".into() });
     let grant = AuthRoleGrantPermissionRequest { name: USER.into(), perm }.encode_to_vec();
     call(leader, "RoleGrantPermission", &grant).await.map(drop)
 }
 
-/// Enables access control, and gives each of `endpoints` the user's token. Returns one for root.
+/// Enables access control, and logs each of `endpoints` in as the benchmark user. Returns an endpoint that is logged in as root.
 pub(crate) async fn enable(endpoints: &mut [Endpoint]) -> Result<Endpoint> {
     let leader = endpoints[0].clone();
     call(&leader, "AuthEnable", &[]).await?;
     if keys::revisions(&leader, 0).await.is_ok() {
         return Err("a read without a token succeeded".into());
     }
+
     for endpoint in endpoints {
         *endpoint = log_in(endpoint, USER).await?;
     }

@@ -1,4 +1,4 @@
-//! Makes unary calls as a gRPC library does: with flow control, a deadline, and a reset once that has passed.
+//! A gRPC client that behaves like a stock library: it uses flow control, sets a deadline, and resets the stream when the deadline passes.
 
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
@@ -9,15 +9,15 @@ use tokio::net::TcpSocket;
 
 use crate::Result;
 
-/// The window for responses. Go's library grows its own up to this size.
+/// The flow-control window for responses. Go's gRPC library grows its window up to this size.
 const WINDOW_BYTES: u32 = 16 << 20;
 
-/// One connection. Clones share it.
+/// One HTTP/2 connection. Clones share the connection.
 #[derive(Clone)]
 pub(crate) struct Channel(SendRequest<Bytes>);
 
 impl Channel {
-    /// Connects from `source`, which names the client to the server.
+    /// Connects from the IP address `source`, by which the server identifies the client.
     pub(crate) async fn open(source: Ipv4Addr, addr: &str) -> Result<Channel> {
         let socket = TcpSocket::new_v4()?;
         socket.bind((source, 0).into())?;
@@ -32,7 +32,7 @@ impl Channel {
         Ok(Channel(requests))
     }
 
-    /// Sends a framed message, and returns the latency of its successful answer.
+    /// Sends a length-prefixed message, and returns the latency of the call. Fails unless the status is OK.
     pub(crate) async fn call(
         &self,
         path: &str,

@@ -1,11 +1,10 @@
-//! A disk with slow flushes, below a real filesystem with a journal.
+//! A simulated disk with slow flushes, below a real journaling file system.
 //!
 //! ```text
 //!   filesystem ──> loop device ──> a file on FUSE ──> an image in the page cache
 //! ```
 //!
-//! A child process serves the file, one request at a time. It reads a [`Flush`] from each line of
-//! its input, and unmounts the disk at the end of the input, so also after Ctrl-C.
+//! A child process serves the FUSE file, one request at a time. It reads a new [`Flush`] from each line of its stdin. It unmounts the disk when stdin closes, so it also cleans up after the parent gets Ctrl-C.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -23,12 +22,12 @@ use rustix::io::Errno;
 
 use crate::{Result, load, store};
 
-/// The first argument of the child process.
+/// The first command-line argument that makes this program run as the FUSE child process.
 pub(crate) const DEVICE: &str = "disk-device";
 
 const SIZE_BYTES: u64 = 2 << 30;
 const MAX_WRITE_BYTES: u32 = 128 << 10;
-/// The share of the time that a disk with stalls spends in them.
+/// The fraction of the time that a disk with stalls is stalled.
 const STALLED_SHARE: f64 = 0.03;
 
 // The requests, flags and sizes of linux/fuse.h, version 7.26.
@@ -51,21 +50,21 @@ const WRITE_IN_BYTES: usize = 40;
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Flush {
     pub(crate) mean: Duration,
-    /// The greatest deviation from the mean. The deviations are uniform.
+    /// The maximum deviation from the mean. Deviations are uniformly distributed.
     pub(crate) jitter: Duration,
     /// The length of the stalls, which begin at random times. A flush waits for the end of a stall.
     pub(crate) stall: Duration,
-    /// The time that a write takes for each byte, as on a volume with a limit of throughput.
+    /// The time that a write takes per byte, as on a volume with a throughput limit.
     pub(crate) per_byte: Duration,
 }
 
-/// A mounted disk. Drop its servers first.
+/// A mounted slow disk. Drop the servers that use it first, because dropping the disk unmounts it.
 pub(crate) struct Disk {
     pub(crate) path: PathBuf,
     device: Child,
 }
 
-/// The state of the file on FUSE.
+/// The state of the FUSE file that backs the loop device.
 struct Device {
     image: File,
     flush: Flush,
@@ -81,7 +80,7 @@ impl Disk {
         let mut command = Command::new(env::current_exe()?);
         command.args([DEVICE, filesystem]).arg(&path);
 
-        // Ctrl-C does not reach another process group.
+        // Use a separate process group, so that Ctrl-C does not kill the child before it has unmounted the disk.
         command.process_group(0).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut disk = Disk { path, device: command.spawn()? };
 
@@ -101,7 +100,7 @@ impl Disk {
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        // This closes the input first. The child reports its own errors.
+        // `wait` closes the child's stdin, which makes it unmount and exit. The child reports its own errors.
         let _status = self.device.wait();
     }
 }
@@ -114,7 +113,7 @@ pub(crate) fn device(arguments: &[String]) -> Result<()> {
     let file = Path::new(path).with_extension("image");
     let image = create_image(filesystem, &file)?;
 
-    // The mount covers the image, which stays open.
+    // The FUSE mount hides the image file, which stays accessible through its open descriptor.
     let fuse = File::options().read(true).write(true).open("/dev/fuse")?;
     let options = "--options=fd=0,rootmode=100600,user_id=0,group_id=0";
     let flags = ["--internal-only", "--types=fuse", options, DEVICE];
@@ -132,7 +131,7 @@ pub(crate) fn device(arguments: &[String]) -> Result<()> {
     mounted?;
 
     let follow_input = || -> Result<()> {
-        // This line tells the parent that the disk is mounted.
+        // This empty line signals to the parent that the disk is mounted.
         writeln!(io::stdout())?;
         for line in io::stdin().lines() {
             let [mean, jitter, stall, per_byte]: [Duration; 4] = serde_json::from_str(&line?)?;
@@ -142,7 +141,7 @@ pub(crate) fn device(arguments: &[String]) -> Result<()> {
     };
     let followed = follow_input();
 
-    // The ring of a killed server keeps its files open for a moment.
+    // Unmount lazily, because the io_uring of a killed server briefly keeps its files open.
     run(Command::new("umount").args(["--lazy", path]))?;
     followed
 }
@@ -169,7 +168,7 @@ fn run(command: &mut Command) -> Result<()> {
 }
 
 impl Device {
-    /// Answers the kernel's requests until the file is closed.
+    /// Serves the kernel's FUSE requests until the file is closed.
     fn serve(mut self, mut fuse: File, changes: &Receiver<Flush>) -> io::Result<()> {
         let mut buffer = vec![0; 2 * MAX_WRITE_BYTES as usize];
         loop {

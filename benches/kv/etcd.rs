@@ -1,4 +1,4 @@
-//! Starts three members of etcd.
+//! Starts a three-member etcd cluster, against which the benchmarks compare mökv.
 
 use std::env;
 use std::ffi::OsString;
@@ -19,7 +19,7 @@ use crate::store::{self, Server, Store};
 
 pub(crate) const NAME: &str = "etcd";
 
-/// Returns the program in `ETCD`, which `make bench` sets to the newest, or else the installed one.
+/// Returns the etcd executable: the one in `$ETCD`, which `make bench` sets to the newest release, or else the one in `PATH`.
 pub(crate) fn program() -> OsString {
     env::var_os("ETCD").unwrap_or_else(|| "etcd".into())
 }
@@ -30,11 +30,11 @@ pub(crate) fn http_port_flag() -> String {
     format!("--listen-client-http-urls=http://127.0.0.1:{}", free_ports(1)[0])
 }
 
-/// Starts three members with empty directories in `data`, and waits for a leader. With TLS, they
-/// have another port for it.
+/// Starts three members with empty directories in `data`, and waits for a leader. With TLS, each member has a separate client port for it.
 pub(crate) fn start(data: &Path, tls: bool) -> Result<Store> {
     store::empty_directory(data)?;
     let tls = if tls { Some(certificates::local(&data.join("tls"))?) } else { None };
+
     let ports = free_ports(9);
     let scheme = if tls.is_some() { "https" } else { "http" };
     let peers: Vec<String> =
@@ -42,6 +42,7 @@ pub(crate) fn start(data: &Path, tls: bool) -> Result<Store> {
     let encrypted: Vec<String> =
         ports[6..].iter().map(|port| format!("127.0.0.1:{port}")).collect();
     let cluster: Vec<String> = (0..).zip(&peers).map(|(i, url)| format!("e{i}={url}")).collect();
+
     let mut servers = Vec::new();
     for (i, peer) in peers.iter().enumerate() {
         let client = format!("http://127.0.0.1:{}", ports[3 + i]);
@@ -55,6 +56,7 @@ pub(crate) fn start(data: &Path, tls: bool) -> Result<Store> {
             .args(["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer])
             .args(["--advertise-client-urls", &client])
             .args(["--initial-cluster", &cluster.join(","), "--initial-cluster-state", "new"]);
+
         match &tls {
             None => drop(command.args(["--listen-client-urls", &client])),
             Some(TlsConfig { cert, key, trusted_ca, .. }) => {
@@ -78,6 +80,7 @@ pub(crate) fn start(data: &Path, tls: bool) -> Result<Store> {
         }
         servers.push(Server::spawn(command, data.join(format!("e{i}.log")))?);
     }
+
     let clients: Vec<String> = ports[3..6].iter().map(|port| format!("127.0.0.1:{port}")).collect();
     let first = store::wait_for_leader(&mut servers, &clients, leader)?;
     Ok(Store {
@@ -95,14 +98,16 @@ pub(crate) fn start(data: &Path, tls: bool) -> Result<Store> {
 
 /// Removes a stopped member and adds it again, so that it can start with an empty directory.
 pub(crate) fn add_again(store: &mut Store, at: usize) -> Result<()> {
-    // etcd refuses changes until its members have been connected for five seconds.
+    // Retry, because etcd rejects membership changes until its members have been connected for five seconds.
     let call = |method: &str, request: Vec<u8>| {
         let path = format!("/etcdserverpb.Cluster/{method}");
         store::retry(|| store::call(&store.leader, &path, &request))
     };
+
     let list: MemberListResponse = store::decode(&call("MemberList", Vec::new())?)?;
     let member = list.members.into_iter().find(|it| it.name == format!("e{at}"));
     let member = member.ok_or("etcd does not list a member")?;
+
     call("MemberRemove", MemberRemoveRequest { id: member.id }.encode_to_vec())?;
     let request = MemberAddRequest { peer_urls: member.peer_urls, is_learner: false };
     call("MemberAdd", request.encode_to_vec())?;

@@ -1,9 +1,6 @@
-//! Measures the time without writes after a leader dies or freezes: mökv and etcd, three members each.
+//! Measures how long writes are unavailable after a leader dies or freezes, for mökv and etcd with three members each.
 //!
-//! `make failover` runs it. Clients of the two followers put a new key with each call and read it, and
-//! never retry. Once per round, the leader gets SIGKILL or SIGSTOP. From then on, a further write begins
-//! every few milliseconds, and the first acknowledged one ends the pause. Then the leader restarts or
-//! continues, and every acknowledged key must exist in its first version.
+//! `make failover` runs it. Clients of the two followers put a new key with each call and read it back, and never retry. Once per round, the leader gets SIGKILL or SIGSTOP. From then on, a new probe write starts every few milliseconds, and the first acknowledged one ends the pause. Then the leader is restarted or resumed, and every acknowledged key must exist with version 1.
 //!
 //! Half of mökv's clients use a pipeline. mökv also runs with TLS, a user and two executors.
 
@@ -32,7 +29,7 @@ const SECURE: &str = "mökv with TLS, a user and two executors";
 const PUT: &str = "/etcdserverpb.KV/Put";
 const RANGE: &str = "/etcdserverpb.KV/Range";
 const CLIENTS: usize = 16;
-/// The key of the writes that measure a pause. The user may write the keys that begin with 0.
+/// The key of the probe writes that measure a pause. It starts with 0, because the benchmark user may write only such keys.
 const PROBE: &str = "0-probe";
 /// The duration of the load before each signal.
 const LOAD: Duration = Duration::from_millis(500);
@@ -40,10 +37,10 @@ const LOAD: Duration = Duration::from_millis(500);
 const PROBE_INTERVAL: Duration = Duration::from_millis(5);
 /// The time limit of a call, longer than any election.
 const CALL_LIMIT: Duration = Duration::from_secs(10);
-/// The most rounds with SIGSTOP, and of etcd, whose calls take 7 s to fail.
+/// The maximum number of rounds for slow measurements: those with SIGSTOP, and those of etcd, whose calls take 7 s to fail.
 const MAX_SLOW_ROUNDS: usize = 20;
 
-/// The results of clients.
+/// The results of one client's calls.
 #[derive(Default)]
 struct Calls {
     /// The keys whose put was acknowledged.
@@ -52,7 +49,7 @@ struct Calls {
     failed: usize,
 }
 
-/// Measures both stores on empty data directories below `data`. A `baseline` takes the place of etcd.
+/// Measures both stores on empty data directories below `data`. If `baseline` is given, that mökv executable is measured in place of etcd.
 pub(crate) fn run(data: &Path, rounds: usize, baseline: Option<&Path>) -> Result<()> {
     let few = rounds.min(MAX_SLOW_ROUNDS);
     for (signal, name, rounds) in
@@ -81,15 +78,18 @@ fn measure(mut store: Store, signal: Signal, rounds: usize) -> Result<Duration> 
         load::block_on(CALL_LIMIT, auth::enable(&mut members))?;
     }
     members.rotate_right(store.leader_index()?);
+
     let has_pipelines = [MOKV, SECURE].contains(&store.name);
     let mut pauses = Vec::new();
     let mut count = 0;
     let mut failed = 0;
+
     for round in 0..rounds {
         store.leader = store.wait_for_leader()?;
         let at = store.leader_index()?;
         let mut others = members.clone();
         others.remove(at);
+
         let (pause, calls) = load::block_on(CALL_LIMIT, async {
             let stopping = Arc::new(AtomicBool::new(false));
             let clients = (0..CLIENTS).zip(others.iter().cycle()).map(|(client, member)| {
@@ -101,6 +101,7 @@ fn measure(mut store: Store, signal: Signal, rounds: usize) -> Result<Duration> 
                     stopping.clone(),
                 )
             });
+
             let pause = async {
                 tokio::time::sleep(LOAD).await;
                 store.servers[at].process.signal(signal);
@@ -110,22 +111,27 @@ fn measure(mut store: Store, signal: Signal, rounds: usize) -> Result<Duration> 
             };
             tokio::try_join!(pause, load::join(clients))
         })?;
+
         pauses.push(pause);
         count += calls.iter().map(|it| it.count).sum::<usize>();
         failed += calls.iter().map(|it| it.failed).sum::<usize>();
+
         if signal == Signal::STOP {
             store.servers[at].process.signal(Signal::CONT);
         } else {
             store.servers[at].kill();
             store.servers[at].start()?;
         }
-        // Otherwise the next round could cost the store its majority.
+
+        // Wait until every member serves again. Otherwise the next round could leave the store without a majority.
         for member in &members {
             store::retry(|| load::block_on(CALL_LIMIT, call(RANGE, member, &[PROBE])))?;
         }
+
         let readers = calls.into_iter().map(|it| verify(members.clone(), it.keys));
         load::block_on(CALL_LIMIT, load::join(readers))?;
     }
+
     pauses.sort_unstable();
     let at = |percent: usize| pauses[(pauses.len() - 1) * percent / 100];
     println!(
@@ -152,6 +158,7 @@ async fn put_and_read(
         let stream = pipeline.insert(Stream::on(Connection::open(&member, PIPELINE).await?));
         stream.receive::<PipelineResponse>().await?.limits.ok_or("a pipeline has no limits")?;
     }
+
     while !stopping.load(Ordering::Relaxed) {
         let key = format!("{prefix}-{}", calls.count);
         let (is_put, is_read) = if let Some(stream) = &mut pipeline {
@@ -165,6 +172,7 @@ async fn put_and_read(
                 call(RANGE, &member, &[&key]).await.is_ok(),
             )
         };
+
         calls.count += 2;
         calls.failed += usize::from(!is_put) + usize::from(!is_read);
         calls.keys.extend(is_put.then_some(key));
@@ -181,7 +189,7 @@ async fn piped(stream: &mut Stream, request: Request) -> Result<bool> {
     Ok(!matches!(result.and_then(|it| it.response), None | Some(Response::Status(_))))
 }
 
-/// Reads the keys through all members in turn. Fails unless each was put exactly once.
+/// Reads the keys, distributed over all members. Fails unless each key was put exactly once.
 async fn verify(members: Vec<Endpoint>, keys: Vec<String>) -> Result<()> {
     for (first, member) in members.iter().enumerate() {
         let mut connection = Connection::open(member, RANGE).await?;
@@ -196,13 +204,14 @@ async fn verify(members: Vec<Endpoint>, keys: Vec<String>) -> Result<()> {
     Ok(())
 }
 
-/// Writes to the members in turn until a write is acknowledged, and returns how long that took.
+/// Starts writes at the members in round-robin order until one is acknowledged, and returns how long that took.
 async fn first_acknowledged(members: &[Endpoint]) -> Duration {
     let began = Instant::now();
     let mut writes = JoinSet::new();
     for member in members.iter().cycle() {
         let member = member.clone();
         writes.spawn_local(async move { call(PUT, &member, &[PROBE]).await });
+
         let pause = tokio::time::sleep(PROBE_INTERVAL);
         tokio::pin!(pause);
         loop {

@@ -1,17 +1,13 @@
-//! The least that a replicated, durable put costs on this machine: three processes that only
-//! exchange its messages and make its disk writes.
+//! Measures the lower bound (the "floor") on the cost of a replicated, durable put on this machine. Three processes exchange the messages of a put and make its disk writes, and do nothing else.
 //!
 //! ```text
 //! client --put--> follower --PUT--> leader --APPEND--> follower --ACK--> leader --COMMIT--> follower
 //!                                   (write)            (write)
 //! ```
 //!
-//! The leader appends at the follower that forwarded the put, and its own puts at either. The
-//! other follower would get the entry with its next one. A write is a blocking one of 4 KiB, with
-//! `O_DIRECT` and `O_DSYNC`, and covers all that arrived since the last.
+//! The leader replicates a forwarded put to the follower that forwarded it, and its own puts to either follower. In a real cluster, the other follower would get the entry together with its next one. Each disk write is a blocking write of 4 KiB with `O_DIRECT` and `O_DSYNC`, and covers all puts that arrived since the previous write.
 //!
-//! There is no store and no timer. A member only counts the frames of HTTP/2 that end a request, so
-//! that it can take the load of the same generator as the stores.
+//! There is no store and no timer. A member only counts the HTTP/2 frames that end a request, so the same load generator can drive it as the real stores.
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
@@ -30,11 +26,11 @@ use crate::store::{self, Server, Store};
 use crate::{Result, keys};
 
 pub(crate) const NAME: &str = "floor";
-/// The first argument with which this program runs as a member.
+/// The first command-line argument that makes this program run as a member of the floor cluster.
 pub(crate) const MEMBER: &str = "floor-member";
 
 const BLOCK_BYTES: usize = 4096;
-/// The size of the log, which is written once at the start and then overwritten in a circle.
+/// The size of the log in blocks. The log is written once at the start and then reused as a ring.
 const BLOCKS: usize = 4096;
 const INPUT_BYTES: usize = 64 << 10;
 /// A message between members has its kind, three counts of puts, and padding to the size of an entry.
@@ -44,19 +40,19 @@ const APPEND: u32 = 1;
 const ACK: u32 = 2;
 const COMMIT: u32 = 3;
 
-/// Numbers of puts, by the member whose client sent them.
+/// Counts of puts, indexed by the member whose client sent them.
 type Puts = [u32; 3];
 
 #[repr(align(4096))]
 struct Block([u8; BLOCK_BYTES]);
 
-/// A socket, and its input that is not yet handled.
+/// A socket, and the bytes read from it that are not processed yet.
 struct Link {
     socket: TcpStream,
     input: Vec<u8>,
 }
 
-/// The only client of a member.
+/// The connection of a member's client. A member serves only one client at a time.
 struct Client {
     link: Link,
     /// The position of the next frame in the input.
@@ -65,7 +61,7 @@ struct Client {
     next_stream: u32,
 }
 
-/// Starts three members in `data`. The first one leads.
+/// Starts three members in `data`. The first one is the leader.
 pub(crate) fn start(data: &Path) -> Result<Store> {
     store::empty_directory(data)?;
     let members = Vec::from_iter(free_ports(3).iter().map(|port| format!("127.0.0.1:{port}")));
@@ -75,6 +71,7 @@ pub(crate) fn start(data: &Path) -> Result<Store> {
         command.args([MEMBER, &i.to_string()]).arg(data.join(format!("f{i}"))).args(&members);
         servers.push(Server::spawn(command, data.join(format!("f{i}.log")))?);
     }
+
     let ask_leader = |member: &str| Ok(TcpStream::connect(member).map(|_| Some(member.into()))?);
     let leader = store::wait_for_leader(&mut servers, &members[..1], ask_leader)?;
     Ok(Store {
@@ -90,12 +87,13 @@ pub(crate) fn start(data: &Path) -> Result<Store> {
     })
 }
 
-/// Runs a member until it is killed, or another member ends.
+/// Runs a member until it is killed, or another member exits.
 pub(crate) fn member(arguments: &[String]) -> Result<()> {
     let [me, directory, members @ ..] = arguments else { return Err("too few arguments".into()) };
     let me = me.parse::<usize>()?;
     let mut persist = log(directory.as_ref())?;
-    // The leader listens last, so a follower's first connection is that of the leader.
+
+    // The leader connects to the followers before it listens, so the first connection that a follower accepts is the leader's.
     let followers = members.iter().skip(1).filter(|_| me == 0);
     let followers = followers.map(|addr| Link::new(store::wait_for_port(addr)?));
     let mut peers = followers.collect::<Result<Vec<_>>>()?;
@@ -103,6 +101,7 @@ pub(crate) fn member(arguments: &[String]) -> Result<()> {
     if me > 0 {
         peers.push(Link::new(listener.accept()?.0)?);
     }
+
     let mut client = None::<Client>;
     let mut buffer = vec![0; INPUT_BYTES];
     loop {
@@ -111,6 +110,7 @@ pub(crate) fn member(arguments: &[String]) -> Result<()> {
         let mut polled = sockets.map(|it| PollFd::new(it, PollFlags::POLLIN));
         poll(&mut polled[..=peers.len()], PollTimeout::NONE)?;
         let is_ready = polled.map(|it| it.any() == Some(true));
+
         let mut new = Puts::default();
         let mut appended = Puts::default();
         let mut committed = 0;
@@ -122,6 +122,7 @@ pub(crate) fn member(arguments: &[String]) -> Result<()> {
                 Err(_) => client = None,
             },
         }
+
         for (number, peer) in (1..).zip(&mut peers).filter(|it| is_ready[it.0]) {
             peer.read(&mut buffer)?;
             while let Some((kind, puts)) = peer.message() {
@@ -135,9 +136,11 @@ pub(crate) fn member(arguments: &[String]) -> Result<()> {
                 }
             }
         }
+
         if let Some(client) = &mut client {
             client.respond(committed)?;
         }
+
         if me > 0 {
             peers[0].send(PUT, new)?;
         } else if new != Puts::default() {
@@ -146,6 +149,7 @@ pub(crate) fn member(arguments: &[String]) -> Result<()> {
             peers[0].send(APPEND, [first, new[1], 0])?;
             persist()?;
         }
+
         if appended != Puts::default() {
             persist()?;
             peers[0].send(ACK, appended)?;
@@ -161,8 +165,9 @@ fn log(directory: &Path) -> Result<impl FnMut() -> Result<()> + use<>> {
     let flags = OFlag::O_DIRECT | OFlag::O_DSYNC;
     let file = File::options().write(true).custom_flags(flags.bits()).open(path)?;
     file.sync_all()?;
-    // Direct writes would otherwise pay for dropping the cached pages.
+    // Evict the cached pages now. Otherwise the measured direct writes would have to.
     rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)?;
+
     let block = Box::new(Block([1; BLOCK_BYTES]));
     let mut next = 0;
     Ok(move || {
@@ -183,7 +188,7 @@ impl Link {
         if bytes > 0 { Ok(()) } else { Err("the connection was closed".into()) }
     }
 
-    /// Takes the next message of a member from the input.
+    /// Takes the next complete peer message from the input.
     fn message(&mut self) -> Option<(u32, Puts)> {
         let words = self.input.first_chunk::<MESSAGE_BYTES>()?.as_chunks().0;
         let [kind, puts @ ..] = [0, 1, 2, 3].map(|i| u32::from_le_bytes(words[i]));
@@ -191,7 +196,7 @@ impl Link {
         Some((kind, puts))
     }
 
-    /// Sends a message to a member, unless it counts no put.
+    /// Sends a message to a peer, unless all counts in `puts` are zero.
     fn send(&mut self, kind: u32, puts: Puts) -> Result<()> {
         if puts == Puts::default() {
             return Ok(());
@@ -211,7 +216,7 @@ impl Client {
         Ok(Client { link: Link::new(socket)?, next_frame: PREFACE.len(), next_stream: 1 })
     }
 
-    /// Drops the input, and returns the number of requests that end in it.
+    /// Consumes the input, and returns the number of requests that it completes.
     fn requests(&mut self) -> u32 {
         let input = &mut self.link.input;
         let mut requests = 0;
@@ -223,7 +228,7 @@ impl Client {
         requests
     }
 
-    /// Answers the oldest calls with empty messages.
+    /// Responds to the oldest `calls` calls with empty messages.
     fn respond(&mut self, calls: u32) -> Result<()> {
         let mut output = Vec::new();
         for _ in 0..calls {

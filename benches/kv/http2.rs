@@ -1,8 +1,6 @@
-//! Makes gRPC calls with little CPU, because the load shares the machine with the servers.
+//! A minimal gRPC client that uses little CPU, because the load generator shares the machine with the servers.
 //!
-//! It speaks only the HTTP/2 that they answer with. A request must fit in the window of its
-//! stream. All requests of a connection have the same headers, which HPACK shortens
-//! to a byte each after the first request.
+//! It implements only the subset of HTTP/2 that the measured servers use. A request must fit in the flow-control window of its stream. All requests of a connection have the same headers, which HPACK compresses to one byte each after the first request.
 
 use std::collections::VecDeque;
 use std::mem;
@@ -21,15 +19,15 @@ pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const FIRST_WINDOW_BYTES: u32 = (1 << 16) - 1;
 /// The largest window that flow control allows.
 const WINDOW_BYTES: u32 = (1 << 31) - 1;
-/// The received bytes after which the server's window is renewed.
+/// The client sends a WINDOW_UPDATE each time it has received this many bytes.
 const RENEWAL_BYTES: usize = 1 << 30;
-/// The number of the setting for the window of each stream.
+/// The identifier of SETTINGS_INITIAL_WINDOW_SIZE.
 const STREAM_WINDOW: u16 = 4;
-/// The least room for a read.
+/// The minimum free space in the input buffer before a read.
 const INPUT_BYTES: usize = 64 << 10;
 /// The largest payload of a frame that every server accepts.
 const FRAME_BYTES: usize = 16 << 10;
-/// The bytes before the payload of a frame, and before a message of gRPC.
+/// The lengths of an HTTP/2 frame header, and of the prefix of a gRPC message.
 pub(crate) const FRAME_PREFIX: usize = 9;
 pub(crate) const MESSAGE_PREFIX: usize = 5;
 
@@ -43,7 +41,7 @@ pub(crate) const END_STREAM: u8 = 1;
 const ACK: u8 = 1;
 const END_HEADERS: u8 = 4;
 
-/// A server, and how to call it.
+/// A server's address, with the TLS settings and the token for calling it.
 #[derive(Clone)]
 pub(crate) struct Endpoint {
     pub(crate) addr: String,
@@ -66,7 +64,7 @@ struct Frame {
     kind: u8,
     is_last: bool,
     stream: u32,
-    /// The position in the input.
+    /// The position of the payload in the connection's input buffer.
     payload: Range<usize>,
 }
 
@@ -82,29 +80,29 @@ pub(crate) struct Connection {
     socket: Box<dyn Socket>,
     /// The method and the address, for errors.
     name: String,
-    /// The headers of the first request, and of all others.
+    /// The encoded headers of the first request, and of all later requests.
     headers: [Vec<u8>; 2],
     output: Vec<u8>,
-    /// The bytes that the server accepts.
+    /// The remaining send window of the connection, in bytes.
     window: usize,
-    /// The DATA frames that wait for the window.
+    /// The DATA frames that wait for the send window to open.
     held: VecDeque<Vec<u8>>,
     input: Vec<u8>,
-    /// The bytes of the input that were handled.
+    /// The number of bytes at the start of `input` that are already processed.
     parsed: usize,
-    /// The bytes of DATA frames since the server's window was renewed.
+    /// The bytes of DATA frames received since the last WINDOW_UPDATE.
     received: usize,
-    /// The calls by stream, from the oldest in flight on.
+    /// The calls in the order of their streams, starting at the oldest one in flight. A finished call is `None`.
     calls: VecDeque<Option<Call>>,
     next_stream: u32,
-    /// The buffers of ended calls.
+    /// The response buffers of finished calls, for reuse.
     spare: Vec<Vec<u8>>,
-    /// Every call must fail, and then has an empty response.
+    /// If set, every call must fail, and yields an empty response.
     pub(crate) expects_errors: bool,
 }
 
 impl Connection {
-    /// Connects, and waits until the server has answered.
+    /// Connects, and waits for the server's first frame.
     pub(crate) async fn open(endpoint: &Endpoint, path: &str) -> Result<Connection> {
         let socket = TcpStream::connect(&endpoint.addr).await?;
         socket.set_nodelay(true)?;
@@ -112,6 +110,7 @@ impl Connection {
             Some(tls) => Box::new(tls.connect("localhost".try_into()?, socket).await?),
             None => Box::new(socket),
         };
+
         let mut output = PREFACE.to_vec();
         open_windows(&mut output);
         let mut connection = Connection {
@@ -129,6 +128,7 @@ impl Connection {
             spare: Vec::new(),
             expects_errors: false,
         };
+
         connection.flush().await?;
         connection.read().await?;
         connection.frame()?;
@@ -147,8 +147,7 @@ impl Connection {
         }
     }
 
-    /// Keeps `callers` calls in flight. `next` gets the number of a caller and the response to its last call, and
-    /// returns its next request, or `None` to end it. Returns the number of calls.
+    /// Keeps `callers` calls in flight. `next` receives a caller's number and the response to its previous call, and returns its next request, or `None` to stop that caller. Returns the number of calls made.
     pub(crate) async fn run(
         &mut self,
         callers: usize,
@@ -183,7 +182,7 @@ impl Connection {
         self.calls.push_back(Some(Call { tag, response }));
     }
 
-    /// Returns the number of calls since the oldest that is in flight.
+    /// Returns the number of calls from the oldest one in flight to the newest, including finished calls between them.
     pub(crate) fn backlog(&self) -> usize {
         self.calls.len()
     }
@@ -195,7 +194,7 @@ impl Connection {
         Ok(self.socket.flush().await?)
     }
 
-    /// Waits for more input. Nothing is lost if the future is dropped.
+    /// Waits for more input. Is cancel-safe: no input is lost if the future is dropped.
     pub(crate) async fn read(&mut self) -> Result<()> {
         self.input.drain(..mem::take(&mut self.parsed));
         self.input.reserve(INPUT_BYTES);
@@ -211,13 +210,15 @@ impl Connection {
             let age = (self.next_stream - frame.stream) as usize / 2;
             let slot = self.calls.len().checked_sub(age).and_then(|at| self.calls.get_mut(at));
             let slot = slot.ok_or("a response has no request")?;
+
             let payload = &self.input[frame.payload];
             if let (DATA, Some(call)) = (frame.kind, &mut *slot) {
                 call.response.extend_from_slice(payload);
             }
+
             if let Some(Call { tag, response }) = slot.take_if(|_| frame.is_last) {
                 while self.calls.pop_front_if(|call| call.is_none()).is_some() {}
-                // An error comes without a message.
+                // A failed call has only trailers, and no message.
                 match (response.len() < MESSAGE_PREFIX, self.expects_errors) {
                     (true, false) => return Err(format!("{} failed", self.name).into()),
                     (false, true) => return Err(format!("{} succeeded", self.name).into()),
@@ -230,7 +231,7 @@ impl Connection {
         Ok(None)
     }
 
-    /// Returns the next frame of a call in the input, and handles the frames before it.
+    /// Returns the next DATA or HEADERS frame in the input, and handles the control frames before it.
     fn frame(&mut self) -> Result<Option<Frame>> {
         while let Some(&[high, middle, low, kind, flags, a, b, c, d]) =
             self.input[self.parsed..].first_chunk()
@@ -240,6 +241,7 @@ impl Connection {
             let Some(mut payload) = self.input.get(start..end) else { break };
             let stream = u32::from_be_bytes([a, b, c, d]);
             self.parsed = end;
+
             match kind {
                 DATA | HEADERS => {
                     self.received += if kind == DATA { payload.len() } else { 0 };
@@ -280,7 +282,7 @@ impl Connection {
         stream
     }
 
-    /// Queues a message in frames of its own, as Go's gRPC does.
+    /// Queues a message in its own DATA frames, as Go's gRPC library does.
     fn data(&mut self, stream: u32, flags: u8, message: &[u8]) {
         let (first, rest) = message.split_at(message.len().min(FRAME_BYTES - MESSAGE_PREFIX));
         let mut rest = rest.chunks(FRAME_BYTES);
@@ -317,12 +319,12 @@ pub(crate) async fn call(
     Connection::open(&Endpoint::plain(addr), path).await?.run(callers, next).await
 }
 
-/// Calls that stream in both directions, on a connection of their own. There is usually one.
+/// Bidirectional streaming calls on a dedicated connection. There is usually only one call.
 pub(crate) struct Stream {
     connection: Connection,
     /// The calls, from the oldest on.
     calls: Vec<StreamingCall>,
-    /// The call that received the last frame. No other has a complete message.
+    /// The index of the call that received the latest frame. No other call has a complete message buffered.
     current: usize,
 }
 
@@ -350,7 +352,7 @@ impl Stream {
         self.calls.push(StreamingCall { id, messages: BytesMut::new(), received: 0 });
     }
 
-    /// Queues a message of the newest call. The next wait sends it.
+    /// Queues a message on the newest call. It is sent when `receive` next waits for input.
     pub(crate) fn send(&mut self, message: &impl Message) {
         let id = self.calls[self.calls.len() - 1].id;
         self.connection.data(id, 0, &message.encode_to_vec());
@@ -396,9 +398,9 @@ impl Stream {
     }
 }
 
-/// Returns the headers of the first request, which enter HPACK's table, and of all later ones.
+/// Returns the HPACK-encoded headers of the first request, which adds them to the dynamic table, and of all later requests, which refer to that table.
 fn headers(endpoint: &Endpoint, path: &str) -> [Vec<u8>; 2] {
-    /// The number of the newest entry of the table, with the mark of an indexed field.
+    /// The index of the newest entry of the dynamic table, with the bit that marks an indexed field.
     const NEWEST: u8 = 0x80 | 62;
     let text = |text: &str| {
         let mut bytes = vec![text.len().min(127) as u8];
@@ -407,7 +409,8 @@ fn headers(endpoint: &Endpoint, path: &str) -> [Vec<u8>; 2] {
         }
         [&bytes, text.as_bytes()].concat()
     };
-    // `:method: POST` and `:scheme` have numbers. So have the first three names.
+
+    // `:method: POST` and `:scheme` are in HPACK's static table, as are the names of the first three added headers.
     let fixed = vec![0x83, if endpoint.tls.is_some() { 0x87 } else { 0x86 }];
     let mut added = vec![
         [vec![0x44], text(path)].concat(),
@@ -416,11 +419,12 @@ fn headers(endpoint: &Endpoint, path: &str) -> [Vec<u8>; 2] {
         [vec![0x40], text("te"), text("trailers")].concat(),
     ];
     added.extend(endpoint.token.iter().map(|it| [vec![0x40], text("token"), text(it)].concat()));
+
     let numbers = (0..added.len() as u8).rev().map(|age| NEWEST + age).collect();
     [[fixed.clone(), added.concat()].concat(), [fixed, numbers].concat()]
 }
 
-/// Writes the first frames of a connection, which give the other side the largest windows.
+/// Writes the first frames of a connection, which grant the peer the largest possible flow-control windows.
 pub(crate) fn open_windows(output: &mut Vec<u8>) {
     write(output, SETTINGS, 0, 0, &[&STREAM_WINDOW.to_be_bytes(), &WINDOW_BYTES.to_be_bytes()]);
     write(output, WINDOW_UPDATE, 0, 0, &[&(WINDOW_BYTES - FIRST_WINDOW_BYTES).to_be_bytes()]);

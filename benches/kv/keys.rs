@@ -1,4 +1,4 @@
-//! The keys of the measurements, and the calls that are made for them.
+//! The keys that the benchmarks use, and the requests of each workload.
 //!
 //! A key is its number in 16 digits, and a value has 64 bytes unless the workload says otherwise.
 
@@ -20,23 +20,23 @@ use crate::http2::{self, Connection, Endpoint};
 use crate::store::Store;
 use crate::{Result, load};
 
-/// The keys of a store, unless a part says otherwise.
+/// The default number of keys in a store under test.
 pub(crate) const KEYS: usize = 100_000;
 pub(crate) const VALUE: [u8; 64] = [b'v'; 64];
 static LARGEST_VALUE: [u8; 20 << 10] = [b'v'; 20 << 10];
 const SMALLEST_MIXED_BYTES: f64 = 300.0;
-/// The bytes of a key and its value.
+/// The size of one key plus its value.
 pub(crate) const PAYLOAD_BYTES: usize = 16 + VALUE.len();
 const PAGE_KEYS: usize = 100;
 pub(crate) const LIST_KEYS: usize = 10_000;
 /// The keys with values of the size of a Kubernetes object. Only [`fill_objects`] creates them.
 pub(crate) const OBJECTS: Range<usize> = KEYS..KEYS + 2000;
 const OBJECT_BYTES: usize = 2 << 10;
-/// The keys that are created together. They fit in mökv's smallest window for a stream.
+/// The number of keys created in one transaction, which then fits in mökv's smallest stream window.
 const BATCH: usize = 32;
 /// The transactions in flight while the keys are created.
 const FILLERS: usize = 16;
-/// The time limit for the creation of a key.
+/// The time limit for creating keys, per key.
 const FILL_LIMIT: Duration = Duration::from_millis(1);
 
 pub(crate) const PUT: &str = "/etcdserverpb.KV/Put";
@@ -45,7 +45,7 @@ pub(crate) const TXN: &str = "/etcdserverpb.KV/Txn";
 pub(crate) const PIPELINE: &str = "/mokv.v1.Pipeline/Run";
 pub(crate) const RANGE: &str = "/etcdserverpb.KV/Range";
 
-/// A kind of call. Those that leave less work behind come first.
+/// A kind of call. The variants are ordered by how much background work they cause afterwards, and all reads precede all writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Workload {
     Get,
@@ -60,13 +60,13 @@ pub(crate) enum Workload {
     ApiSet,
     /// The transaction with which Kubernetes changes an object.
     Update,
-    /// The same transaction, but it requires only that the key exists.
+    /// Like `Update`, but the transaction requires only that the key exists.
     Replace,
-    /// The same for one of the [`OBJECTS`].
+    /// Like `Replace`, for one of the [`OBJECTS`].
     ObjectReplace,
     /// A put of 4 KiB.
     LargePut,
-    /// A put of 300 bytes to 20 KiB, depending on the key. The logarithms of the sizes are uniform.
+    /// A put of 300 bytes to 20 KiB, depending on the key. The sizes are log-uniformly distributed.
     MixedPut,
 }
 
@@ -100,7 +100,8 @@ impl Workload {
         }
     }
 
-    /// Replaces `message` by the request for a key. Only an update needs the keys' `revisions`.
+    /// Encodes the request for `key` into `message`, replacing its contents. Only `Update` uses `revisions`, the keys' last known revisions.
+    ///
     /// Both APIs have the key in field 1, and the value or the end of the range in field 2.
     pub(crate) fn request(self, key: usize, revisions: &[Cell<i64>], message: &mut Vec<u8>) {
         message.clear();
@@ -130,7 +131,7 @@ impl Workload {
         }
     }
 
-    /// Checks the response for a key. The revision of the store confirms the writes.
+    /// Checks the response to the request for `key`. Puts always pass, because the caller checks them through the store's revision.
     pub(crate) fn check(self, key: usize, revisions: &[Cell<i64>], response: &[u8]) -> Result<()> {
         let is_right = match self {
             Workload::Put | Workload::ApiSet | Workload::LargePut | Workload::MixedPut => true,
@@ -166,12 +167,12 @@ pub(crate) fn fill_objects(store: &Store) -> Result<()> {
     load::block_on(Duration::ZERO, http2::call(&store.leader, PUT, FILLERS, next)).map(drop)
 }
 
-/// Creates keys in this order.
+/// Creates `keys` in the given order.
 pub(crate) fn create(member: &str, keys: impl ExactSizeIterator<Item = usize>) -> Result<()> {
     put_all(member, keys.map(put))
 }
 
-/// Makes puts in this order, in transactions.
+/// Executes `puts` in the given order, batched into transactions.
 pub(crate) fn put_all(
     member: &str,
     mut puts: impl ExactSizeIterator<Item = PutRequest>,
@@ -221,7 +222,7 @@ pub(crate) fn replace(key: usize, value: &'static [u8]) -> TxnRequest {
     request
 }
 
-/// Appends fields of bytes with the numbers 1, 2 and so on.
+/// Appends `values` to `message` as length-delimited protobuf fields with the numbers 1, 2 and so on.
 pub(crate) fn fields(values: &[&[u8]], message: &mut Vec<u8>) {
     for (number, value) in (1..).zip(values) {
         encode_key(number, WireType::LengthDelimited, message);

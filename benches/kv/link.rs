@@ -1,4 +1,4 @@
-//! Delays TCP connections, as a link between distant sites does. It loses nothing.
+//! A TCP proxy that adds latency and limits bandwidth, like a link between distant sites. It drops no data.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
@@ -14,7 +14,7 @@ use crate::Result;
 /// The round trip between two regions.
 pub(crate) const FAR: Duration = Duration::from_millis(30);
 
-/// The speed of a connection. The default has no limits.
+/// The latency and bandwidth of a connection. The default adds no delay.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Speed {
     pub(crate) round_trip: Duration,
@@ -22,7 +22,7 @@ pub(crate) struct Speed {
     pub(crate) per_byte: Duration,
 }
 
-/// An address that leads to a server, with a speed for each calling process.
+/// A proxy in front of a server, with a separate speed for each calling process.
 pub(crate) struct Link {
     pub(crate) addr: String,
     /// The speeds by process id. Other callers have no delay.
@@ -50,23 +50,22 @@ impl Link {
     }
 }
 
-/// Returns an address that leads to `target`, with a round trip of [`FAR`] for all callers.
+/// Starts a proxy to `target` with a round trip of [`FAR`] for all callers, and returns its address.
 pub(crate) fn distant(target: String) -> Result<String> {
     counted(target, Trips::default())
 }
 
-/// Does the same, and counts the round trips in `trips`.
+/// Like `distant`, and also counts the round trips in `trips`.
 pub(crate) fn counted(target: String, trips: Trips) -> Result<String> {
     listen(target, trips, |_| Some(|| Speed { round_trip: FAR, ..Speed::default() }))
 }
 
-/// The longest chain of crossings that has reached the callers, and the server. Bytes continue the chain that
-/// had reached their sender, so concurrent calls count once.
+/// Counts sequential round trips with a Lamport clock for each side of the proxy: the callers, and the server. Forwarded bytes carry their sender's clock plus one, so concurrent calls count as one round trip.
 #[derive(Clone, Default)]
 pub(crate) struct Trips([Arc<AtomicU64>; 2]);
 
 impl Trips {
-    /// Returns the round trips in sequence so far.
+    /// Returns the number of sequential round trips so far.
     pub(crate) fn count(&self) -> u64 {
         self.0[0].load(SeqCst) / 2
     }
@@ -76,8 +75,7 @@ impl Trips {
     }
 }
 
-/// Returns an address that leads to `target`. For each connection, `admit` returns a function for
-/// its current speed, or `None` to close it.
+/// Starts a proxy to `target`, and returns its address. For each connection, `admit` returns a function that gives its current speed, or `None` to close it.
 fn listen<R>(
     target: String,
     trips: Trips,
@@ -100,7 +98,7 @@ where
     Ok(addr)
 }
 
-/// Copies one direction of a connection, half a round trip late.
+/// Forwards one direction of a connection, with a delay of half a round trip.
 fn forward(
     mut from: TcpStream,
     mut to: TcpStream,
@@ -131,7 +129,7 @@ fn forward(
     });
 }
 
-/// Returns the process at the other end of `socket`. On loopback, all callers have one IP address.
+/// Returns the id of the process at the other end of `socket`. The IP address cannot identify a caller, because all use loopback.
 fn calling_process(socket: &TcpStream) -> Option<u32> {
     let filter = format!("src {} dst {}", socket.peer_addr().ok()?, socket.local_addr().ok()?);
     let output = Command::new("ss").args(["--tcp", "--numeric", "--processes", &filter]).output();

@@ -17,18 +17,18 @@ use crate::http2::{Connection, Endpoint};
 use crate::keys::{self, KEYS, Workload};
 use crate::store::Store;
 
-/// The time by which work may exceed its planned duration. A lost response would be awaited for ever.
+/// The time by which work may exceed its planned duration. Without this limit, a lost response would hang the benchmark.
 const GRACE: Duration = Duration::from_mins(2);
 /// The planned time for a fixed volume of puts.
 const VOLUME_LIMIT: Duration = Duration::from_mins(5);
-/// The warm-up takes this part of the duration of a measurement.
+/// The warm-up lasts for the duration of a measurement divided by this number.
 pub(crate) const WARM_UP_DIVISOR: u32 = 10;
-/// The most calls in flight on a connection of an open loop. mökv allows 1,024 streams.
+/// The maximum number of calls in flight on one connection of an open loop. mökv allows 1,024 streams.
 const MAX_BACKLOG: usize = 1000;
-/// The most by which the timer is late on an idle machine. It rounds to milliseconds twice.
+/// The maximum delay of tokio's timer on an idle machine. The timer rounds to milliseconds twice.
 const TIMER_LAG: Duration = Duration::from_millis(2);
 
-/// Calls of one kind for uniformly chosen keys.
+/// The shape of a load: calls of one kind, for uniformly chosen keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Load {
     pub(crate) workload: Workload,
@@ -39,13 +39,12 @@ pub(crate) struct Load {
     pub(crate) arrivals: Arrivals,
 }
 
-/// The times of the calls of an open loop.
+/// The distribution of the calls' start times in an open loop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Arrivals {
-    /// Even intervals. Latency counts from the planned time.
+    /// Calls start at even intervals. Latency is measured from the planned start time.
     Even,
-    /// A Poisson process. Latency counts from the request, but at the latest from [`TIMER_LAG`]
-    /// after the planned time, so that it includes the wait for a full backlog.
+    /// Calls start as a Poisson process. Latency is measured from sending the request, but from no later than [`TIMER_LAG`] after the planned time, so that it includes any wait for a full backlog.
     Random,
 }
 
@@ -54,14 +53,14 @@ pub(crate) enum Arrivals {
 pub(crate) struct Measurement<const CLOCKS: usize> {
     pub(crate) per_second: f64,
     pub(crate) p99_ms: f64,
-    /// The CPU time of a call on each of the given clocks, and in this process.
+    /// The CPU time per call on each of the given clocks. `client_us` is that of this process.
     pub(crate) cpu_us: [f64; CLOCKS],
     pub(crate) client_us: f64,
-    /// The number of calls, with those of the warm-up.
+    /// The number of calls, including the warm-up.
     pub(crate) calls: usize,
 }
 
-/// The end of a closed loop.
+/// The condition that ends a closed loop.
 #[derive(Clone, Copy)]
 enum End {
     After(Duration),
@@ -69,7 +68,7 @@ enum End {
     Calls(usize),
 }
 
-/// The calls of one connection.
+/// Generates the calls of one connection, and records their latencies.
 struct Client {
     connection: Connection,
     number: usize,
@@ -85,7 +84,7 @@ impl Load {
         Load { workload, connections, calls, keys: KEYS, arrivals: Arrivals::Even }
     }
 
-    /// Opens the connections, to each of `endpoints` in turn.
+    /// Opens the connections, distributed round-robin over `endpoints`.
     pub(crate) async fn connect(self, endpoints: &[Endpoint]) -> Result<Vec<Connection>> {
         let mut connections = Vec::new();
         for endpoint in endpoints.iter().cycle().take(self.connections) {
@@ -114,8 +113,7 @@ impl Load {
         })
     }
 
-    /// Does the same for puts of about `bytes` in all, without a warm-up. The CPU time includes the work that they
-    /// leave, such as the rest of a snapshot.
+    /// Like `measure`, but makes puts of about `bytes` in total, without a warm-up. The CPU time includes the background work that the puts cause, such as finishing a snapshot.
     pub(crate) fn measure_volume(self, store: &Store, bytes: usize) -> Result<Measurement<1>> {
         let all_bytes: usize = (0..self.keys).map(|key| self.workload.value(key).len()).sum();
         let each = bytes / (all_bytes / self.keys) / self.connections;
@@ -133,7 +131,7 @@ impl Load {
         })
     }
 
-    /// Checks that `calls` answered calls account for the `written` revisions of the store.
+    /// Checks that the store's revision has advanced by one for each of `calls` writes, or not at all for reads. `written` is the actual advance.
     pub(crate) fn check_writes(self, calls: usize, written: i64) -> Result<()> {
         let answered = if self.workload.writes() { calls } else { 0 };
         if written != answered as i64 {
@@ -142,8 +140,7 @@ impl Load {
         Ok(())
     }
 
-    /// Measures the CPU time of all servers and the median latency at a fixed rate, for twice the
-    /// `duration`. The calls go to the members in turn, the leader first.
+    /// Measures the CPU time of all servers and the median latency at a fixed rate, for twice the `duration`. The calls go to the members in round-robin order, the leader first.
     pub(crate) fn measure_at(
         self,
         store: &Store,
@@ -162,7 +159,7 @@ impl Load {
         Ok([("cpu_us", cpu_us), ("p50_ms", quantile_ms(&mut times, 0.5))])
     }
 
-    /// Measures other `clocks` under a closed loop on open connections.
+    /// Runs a closed loop on connections that are already open, and measures the given `clocks`.
     pub(crate) async fn measure_on<const CLOCKS: usize>(
         self,
         connections: Vec<Connection>,
@@ -172,8 +169,7 @@ impl Load {
         closed_loop(self.clients(connections, Rc::default()), duration, clocks).await
     }
 
-    /// Makes calls at a fixed rate until `end` completes, whether or not earlier ones have been
-    /// answered. Returns their latencies.
+    /// Starts calls at a fixed rate until `end` completes, without waiting for earlier responses. Returns their latencies.
     pub(crate) async fn open_loop(
         self,
         endpoints: &[Endpoint],
@@ -216,7 +212,7 @@ impl Measurement<1> {
     }
 }
 
-/// Writes the shape, such as `24x40`.
+/// Formats the load as connections times calls in flight, such as `24x40`.
 impl fmt::Display for Load {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}x{}", self.connections, self.calls)
@@ -267,10 +263,11 @@ async fn timed<const CLOCKS: usize>(
 }
 
 impl Client {
-    /// Follows each response with a request, until `end`.
+    /// Sends a new request after each response, until `end`.
     async fn closed_loop(mut self, start: Instant, end: End) -> Result<Client> {
         let now = Instant::now();
         let mut sent: Vec<_> = (0..self.load.calls).map(|it| (self.send(it as u64), now)).collect();
+
         while self.connection.backlog() > 0 {
             self.connection.flush().await?;
             self.connection.read().await?;
@@ -279,6 +276,7 @@ impl Client {
                 let (key, began) = sent[caller as usize];
                 self.load.workload.check(key, &self.revisions, response)?;
                 self.latencies.push(now - began);
+
                 let goes_on = match end {
                     End::After(duration) => now - start < duration,
                     End::Calls(calls) => self.latencies.len() + self.load.calls <= calls,
@@ -291,7 +289,7 @@ impl Client {
         Ok(self)
     }
 
-    /// Makes this connection's share of the calls that are planned before `ended`.
+    /// Makes this connection's share of the calls that are planned before the time in `ended`.
     async fn open_loop(
         mut self,
         began: Instant,
@@ -343,7 +341,7 @@ impl Client {
         let mut below = |bound: usize| self.prng.below(bound as u64) as usize;
         let callers = connections * calls;
         let key = match workload {
-            // No two callers update the same key.
+            // Partition the keys among the callers, so that no update fails because of another caller.
             Workload::Update => {
                 below(keys / callers) * callers + self.number * calls + tag as usize
             }
@@ -377,14 +375,13 @@ pub(crate) async fn join<T: 'static>(
     Ok(outputs)
 }
 
-/// Returns the least latency that `share` of all do not exceed, in milliseconds.
+/// Returns the `share` quantile of `latencies`, in milliseconds.
 pub(crate) fn quantile_ms(latencies: &mut [Duration], share: f64) -> f64 {
     let rank = (latencies.len() as f64 * share).ceil() as usize;
     latencies.select_nth_unstable(rank - 1).1.as_secs_f64() * 1e3
 }
 
-/// Returns a generator with a new seed. With the same seeds, a measurement would find the keys of
-/// the last one in the caches.
+/// Returns a generator with a new seed. With a repeated seed, a measurement would pick the same keys as the previous one, which are still in the CPU caches.
 pub(crate) fn fresh_prng() -> Prng {
     static SEED: AtomicU64 = AtomicU64::new(0);
     Prng::new(SEED.fetch_add(1, Ordering::Relaxed))

@@ -1,4 +1,4 @@
-//! Describes the machine, because the results depend on it.
+//! Describes the machine that runs the benchmarks, because the results depend on it.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -28,7 +28,7 @@ fn processor() -> Result<String> {
     Ok(name.to_owned())
 }
 
-/// Returns the type and device of the mount of `path`, the one with the longest matching prefix.
+/// Returns the file system type and the device of the mount that contains `path`.
 fn file_system(path: &Path) -> Result<String> {
     let path = fs::canonicalize(path)?;
     let mounts = fs::read_to_string("/proc/self/mounts")?;
@@ -40,10 +40,10 @@ fn file_system(path: &Path) -> Result<String> {
     Ok(mount.map_or("unknown".to_owned(), |fields| format!("{} ({})", fields[2], fields[0])))
 }
 
-/// The clock ticks of all processors since the machine started.
+/// The CPU time of all processors since boot, in clock ticks.
 pub(crate) struct Ticks {
     all: u64,
-    /// The ticks in which a processor had work, but the host of this virtual machine ran something else.
+    /// Steal time: the ticks in which a processor had work, but the host of this virtual machine ran something else.
     stolen: u64,
 }
 
@@ -57,7 +57,7 @@ impl Ticks {
         Ok(Ticks { all: ticks.iter().sum(), stolen })
     }
 
-    /// Returns the share of the ticks since these that were stolen.
+    /// Returns the percentage of steal time among the ticks since `self` was read.
     pub(crate) fn stolen_percent(&self) -> Result<f64> {
         let now = Ticks::now()?;
         Ok(100.0 * (now.stolen - self.stolen) as f64

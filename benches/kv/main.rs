@@ -1,15 +1,15 @@
-//! Compares mökv with etcd or with another build, three members each, on this machine.
+//! Benchmarks that compare mökv with etcd or with another build of mökv, each with three members on this machine.
 //!
-//! `make bench` runs the `parts`, and docs/performance.md has the method. To be fair:
+//! `make bench` runs the benchmarks in `parts`, and docs/performance.md describes the method. To keep the comparison fair:
 //!
 //! - Both stores get the same bytes from the same load generator.
 //! - Both use their defaults: puts are durable on a majority, and reads are linearizable.
 //! - etcd has a separate port for HTTP, which makes its gRPC over TLS faster.
-//! - With TLS, their members authenticate each other, too.
+//! - With TLS, the members of both stores also authenticate each other.
 //! - Writes are checked against the store's revision, and reads by the size of the responses. A
-//!   single failed call ends its part.
+//!   single failed call ends its benchmark.
 //!
-//! `make failover` kills leaders instead: see `failover`.
+//! `make failover` measures the downtime after a leader's failure instead: see `failover`.
 #![allow(clippy::print_stdout, reason = "printing is what a bench does")]
 
 mod auth;
@@ -95,7 +95,7 @@ fn main() -> ExitCode {
     if result.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// A release build aborts on a panic, so no destructor would end the servers.
+/// Installs a panic hook that kills the child processes. A release build aborts on a panic, so no destructor would stop the servers.
 fn kill_children_on_panic() {
     let report = panic::take_hook();
     panic::set_hook(Box::new(move |info| {
@@ -103,7 +103,7 @@ fn kill_children_on_panic() {
         for thread in fs::read_dir("/proc/self/task").into_iter().flatten().flatten() {
             let children = fs::read_to_string(thread.path().join("children")).unwrap_or_default();
             for id in children.split_whitespace().filter_map(|it| Pid::from_raw(it.parse().ok()?)) {
-                // A slow disk has a process group of its own, and unmounts itself.
+                // Skip the process of a slow disk. It leads its own process group, and unmounts itself.
                 if getpgid(Some(id)) != Ok(id) {
                     let _has_ended = kill_process(id, Signal::KILL);
                 }
@@ -118,9 +118,11 @@ fn run(options: &Options) -> Result<()> {
     fs::create_dir_all(&temporary)?;
     let lock = File::create(temporary.join("bench.lock"))?;
     lock.try_lock().map_err(|_| "another bench uses this directory; wait for its end")?;
+
     let data = temporary.join("bench");
     let machine = machine::describe(&data)?;
     println!("{machine}");
+
     let rounds = |default| options.rounds.map_or(default, NonZeroUsize::get);
     let duration = options.seconds.unwrap_or(Duration::from_secs(1));
     match options.names.split_first() {

@@ -1,4 +1,4 @@
-//! Starts three members of mökv with the options that users give them.
+//! Starts a three-member mökv cluster, with the options that users would give it.
 
 use std::ffi::OsStr;
 use std::path::Path;
@@ -12,13 +12,12 @@ use mokv_test_support::ports::free_ports;
 use crate::Result;
 use crate::store::{self, Store};
 
-/// Starts three members of `binary` with empty directories in `data`, and waits until all vote.
-/// With TLS, they also accept plaintext, for the calls of this bench.
+/// Starts three members of `binary` with empty directories in `data`, and waits until all are voters. With TLS, they also accept plaintext, which the benchmark's control calls use.
 pub(crate) fn start(name: &'static str, binary: &OsStr, data: &Path, tls: bool) -> Result<Store> {
     start_with(name, binary, &[], data, tls)
 }
 
-/// Starts them with further flags.
+/// Like `start`, with extra command-line `flags`.
 pub(crate) fn start_with(
     name: &'static str,
     binary: &OsStr,
@@ -29,12 +28,13 @@ pub(crate) fn start_with(
     store::empty_directory(data)?;
     let tls = if tls { Some(certificates::local(&data.join("tls"))?) } else { None };
     let ports = free_ports(9);
+
     let mut servers = Vec::new();
     for (i, own) in ports.chunks(3).enumerate() {
         let mut command = Command::new(binary);
         command
             .args(["serve", "--node-name", &format!("m{i}"), "--log-level", "warn"])
-            // The members share this machine.
+            // One executor per member by default, because the members share this machine's cores.
             .env("MOKV_SHARDS", "1")
             .args(flags)
             .arg("--data-dir")
@@ -42,6 +42,7 @@ pub(crate) fn start_with(
             .args(["--rpc-port", &own[0].to_string()])
             .args(["--bind-addr", &format!("127.0.0.1:{}", own[1])])
             .args(["--metrics-port", &own[2].to_string()]);
+
         if let Some(tls) = &tls {
             command.arg("--tls-allow-plaintext");
             let files = [&tls.cert, &tls.key, &tls.trusted_ca, &tls.gossip_keys];
@@ -49,6 +50,7 @@ pub(crate) fn start_with(
                 command.arg(format!("--tls-{kind}-file")).arg(&file.path);
             }
         }
+
         if i == 0 {
             command.arg("--bootstrap");
         } else {
@@ -56,6 +58,7 @@ pub(crate) fn start_with(
         }
         servers.push(store::Server::spawn(command, data.join(format!("m{i}.log")))?);
     }
+
     let members: Vec<_> = ports.chunks(3).map(|own| format!("127.0.0.1:{}", own[0])).collect();
     let first = store::wait_for_leader(&mut servers, &members, leader)?;
     Ok(Store {
@@ -71,7 +74,7 @@ pub(crate) fn start_with(
     })
 }
 
-/// Returns the address of the leader, or `None` until three members vote.
+/// Returns the address of the leader, or `None` until the cluster has three voters.
 pub(crate) fn leader(member: &str) -> Result<Option<String>> {
     let answer = store::call(member, "/api.KV/GetServers", &[])?;
     let servers = store::decode::<GetServersResponse>(&answer)?.servers;

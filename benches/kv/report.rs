@@ -4,12 +4,11 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-/// The figures of a run, by row, figure and store. A figure that was not measured is NaN, and so is
-/// all that is computed from it. Its cell stays empty.
+/// The figures of a run, by row, figure and store. A figure that was not measured is NaN, and so is everything computed from it. Its table cell stays empty.
 #[derive(Default)]
 pub(crate) struct Report {
     rounds: BTreeMap<String, BTreeMap<String, BTreeMap<String, Vec<f64>>>>,
-    /// The tables so far.
+    /// The Markdown of all tables printed so far.
     pub(crate) markdown: String,
 }
 
@@ -24,7 +23,7 @@ impl Report {
         }
     }
 
-    /// Adds the steal time during a part. With more than a few percent, its latencies say little.
+    /// Records the steal time during a benchmark. Above a few percent, the benchmark's latencies are unreliable.
     pub(crate) fn steal_time(&mut self, part: &str, percent: f64) {
         self.record(part, "machine", &[("steal_percent", percent)]);
         let text = format!("\nSteal time during `{part}`: {percent:.1}%\n");
@@ -37,7 +36,7 @@ impl Report {
         rounds.map_or(f64::NAN, |it| median(it))
     }
 
-    /// Prints a table, without its empty columns. `header` has the titles between bars.
+    /// Prints a table, without its empty columns. `header` has the column titles, separated by ` | `.
     pub(crate) fn table(&mut self, title: &str, header: &str, rows: &[Vec<String>]) {
         if rows.is_empty() {
             return;

@@ -1,4 +1,4 @@
-//! A running store, with the same interface for mökv and etcd.
+//! A running cluster under test, with the same interface for mökv and etcd.
 
 use std::env;
 use std::fs;
@@ -24,14 +24,14 @@ use tokio_rustls::TlsConnector;
 use crate::http2::Endpoint;
 use crate::{Result, etcd, floor, keys, mokv};
 
-/// The time limit for the start of a member, with all its keys.
+/// The time limit for a member to start, including loading all its keys.
 const START_LIMIT: Duration = Duration::from_mins(2);
 /// The longest wait for servers to become idle.
 const SETTLE_LIMIT: Duration = Duration::from_secs(3);
 /// The interval between two checks of a condition.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Three servers, their leader, and the functions that call them. Dropping it ends the servers.
+/// A cluster under test: three servers, their leader, and the store-specific functions that call them. Dropping it kills the servers.
 pub(crate) struct Store {
     pub(crate) name: &'static str,
     pub(crate) servers: Vec<Server>,
@@ -40,8 +40,7 @@ pub(crate) struct Store {
     pub(crate) data: PathBuf,
     /// The leader's address for clients.
     pub(crate) leader: String,
-    /// The addresses for clients with TLS, in the order of `servers`. `None` if the load is
-    /// plaintext.
+    /// The client addresses with TLS, in the order of `servers`. `None` if the load uses plaintext.
     pub(crate) encrypted: Option<Vec<String>>,
     pub(crate) get_path: &'static str,
     /// Asks a member for the address of the leader.
@@ -63,7 +62,7 @@ impl Server {
         Ok(Server { command, log, process })
     }
 
-    /// Returns the data directory, which is named like the log.
+    /// Returns the data directory, whose path is that of the log file without its extension.
     pub(crate) fn directory(&self) -> PathBuf {
         self.log.with_extension("")
     }
@@ -80,7 +79,7 @@ impl Server {
 }
 
 impl Store {
-    /// Waits for the leader of servers that were started with etcd's flags, and serve `clients`.
+    /// Waits for a leader among servers that were started with etcd's flags, and that listen at the addresses in `clients`.
     pub(crate) fn with_etcd_flags(
         name: &'static str,
         mut servers: Vec<Server>,
@@ -101,7 +100,7 @@ impl Store {
         })
     }
 
-    /// Returns the members for a load, the leader first.
+    /// Returns the endpoints to which a load connects, the leader first.
     pub(crate) fn endpoints(&self) -> Result<Vec<Endpoint>> {
         let tls = self.encrypted.is_some().then(|| connector(&self.data)).transpose()?;
         let addrs = self.encrypted.as_ref().unwrap_or(&self.members).iter().cloned();
@@ -111,7 +110,7 @@ impl Store {
         Ok(all)
     }
 
-    /// Waits until the servers have done the work that earlier calls left, such as a snapshot.
+    /// Waits until the servers are idle, so that background work from earlier calls, such as a snapshot, has finished. Gives up after `SETTLE_LIMIT`.
     pub(crate) fn settle(&self) -> Result<()> {
         let end = Instant::now() + SETTLE_LIMIT;
         loop {
@@ -127,12 +126,12 @@ impl Store {
         self.servers.iter_mut().for_each(|server| server.process.signal(signal));
     }
 
-    /// Stops all servers until [`Store::resume`], so that they disturb no measurement.
+    /// Pauses all servers with SIGSTOP until [`Store::resume`], so that they do not disturb the measurement of another store.
     pub(crate) fn pause(&mut self) {
         self.signal(Signal::STOP);
     }
 
-    /// Continues all servers, and waits until each serves. They may elect another leader.
+    /// Resumes all servers, and waits until each serves. They may elect another leader.
     pub(crate) fn resume(&mut self) -> Result<()> {
         self.signal(Signal::CONT);
         self.settle()?;
@@ -143,7 +142,7 @@ impl Store {
         Ok(())
     }
 
-    /// Returns the name of each member's newest complete snapshot. Names are in the order of age.
+    /// Returns the file name of each member's newest complete snapshot. Newer snapshots have greater names.
     pub(crate) fn newest_snapshots(&self) -> Result<Vec<Option<String>>> {
         let newest = |server: &Server| {
             let directory = server.directory();
@@ -183,10 +182,10 @@ impl Store {
         Ok(self.servers[self.leader_index()?].process.id())
     }
 
-    /// Returns the directory in /proc of the thread of one of the leader's executors.
+    /// Returns the `/proc` directory of the thread of the leader's executor `number`.
     pub(crate) fn leader_executor(&self, number: usize) -> Result<PathBuf> {
         let name = format!("mokv-{number}");
-        // Threads are listed by age. Those that an executor starts may inherit its name.
+        // Take the first match. Threads are listed oldest first, and threads that an executor starts may inherit its name.
         for thread in fs::read_dir(format!("/proc/{}/task", self.leader_process()?))? {
             let thread = thread?.path();
             if fs::read_to_string(thread.join("comm")).unwrap_or_default().trim_end() == name {
@@ -201,7 +200,7 @@ impl Store {
         Ok(leader.ok_or("the leader is no member")?)
     }
 
-    /// Waits until a member knows the leader, and returns the leader's address.
+    /// Waits until a member reports a leader, and returns the leader's address.
     pub(crate) fn wait_for_leader(&mut self) -> Result<String> {
         wait_for_leader(&mut self.servers, &self.members, self.ask_leader)
     }
@@ -215,7 +214,7 @@ impl Store {
 
 impl Drop for Store {
     fn drop(&mut self) {
-        // A build that records a profile writes it when it exits, which a paused server cannot do.
+        // A build instrumented for PGO writes its profile only on a clean exit, so resume the servers and stop them gracefully.
         if env::var_os("LLVM_PROFILE_FILE").is_some() {
             self.signal(Signal::CONT);
             self.signal(Signal::TERM);
@@ -228,13 +227,13 @@ impl Drop for Store {
         }
         for mut server in self.servers.drain(..) {
             server.kill();
-            // The logs remain. The next start removes all, so a failure here does not matter.
+            // Keep the logs. Ignore a failure, because the next start empties the whole directory.
             let _ = fs::remove_dir_all(server.directory());
         }
     }
 }
 
-/// Repeats `attempt` while a server starts.
+/// Repeats `attempt` until it succeeds, for as long as a server may take to start.
 pub(crate) fn retry<T>(attempt: impl Fn() -> Result<T>) -> Result<T> {
     let end = Instant::now() + START_LIMIT;
     loop {
@@ -250,7 +249,7 @@ pub(crate) fn wait_for_port(addr: &str) -> Result<TcpStream> {
     retry(|| Ok(TcpStream::connect(addr)?))
 }
 
-/// Returns a TLS client that trusts the servers in `data`.
+/// Returns a TLS connector that trusts the CA of the servers in `data`.
 fn connector(data: &Path) -> Result<TlsConnector> {
     let mut roots = RootCertStore::empty();
     let authority = certificates::local(&data.join("tls"))?.trusted_ca.path;
@@ -265,7 +264,7 @@ fn connector(data: &Path) -> Result<TlsConnector> {
     Ok(Arc::new(config).into())
 }
 
-/// Returns a message whose first fields are these texts: a key for a read, and a value for a write.
+/// Encodes a message whose first fields are `texts`: a key for a read, or a key and a value for a write.
 pub(crate) fn request(texts: &[&str]) -> Vec<u8> {
     let mut message = Vec::new();
     keys::fields(&texts.iter().map(|text| text.as_bytes()).collect::<Vec<_>>(), &mut message);
@@ -299,7 +298,7 @@ pub(crate) fn empty_directory(path: &Path) -> Result<()> {
     Ok(fs::create_dir_all(path)?)
 }
 
-/// Asks all members in turn for the leader until one knows it.
+/// Asks the members for the leader, one after another, until one reports it.
 pub(crate) fn wait_for_leader(
     servers: &mut [Server],
     members: &[String],
@@ -327,7 +326,7 @@ pub(crate) fn wait_for_leader(
     }
 }
 
-/// Returns the bytes in a `field` of a process's status: `VmRSS` are resident, `VmHWM` is their peak.
+/// Returns a memory `field` of `/proc/PID/status` in bytes: `VmRSS` is the resident size, and `VmHWM` its peak.
 pub(crate) fn memory_of(process: u32, field: &str) -> Result<usize> {
     let status = fs::read_to_string(format!("/proc/{process}/status"))?;
     let value = status.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
@@ -335,7 +334,7 @@ pub(crate) fn memory_of(process: u32, field: &str) -> Result<usize> {
     Ok(kib.parse::<usize>()? << 10)
 }
 
-/// Returns the CPU time of all threads of a process, from its clock. Ticks would be too coarse.
+/// Returns the CPU time of all threads of a process. Reads the process's CPU clock, because the ticks in `/proc` are too coarse.
 pub(crate) fn cpu_of(process: u32) -> Result<Duration> {
     Ok(ClockId::pid_cpu_clock_id(Pid::from_raw(process.cast_signed()))?.now()?.into())
 }

@@ -1,4 +1,4 @@
-//! Runs Valkey with two replicas, each of which syncs every write, and loads it with pipelined commands.
+//! Runs Valkey for comparison, and loads it with pipelined commands. It has two replicas, and each server syncs every write.
 
 use std::io::{Read, Write};
 use std::path::Path;
@@ -15,7 +15,7 @@ use crate::keys::{self, KEYS, VALUE, Workload};
 use crate::store::Server;
 use crate::{Result, load, store};
 
-/// The most commands in flight on a connection.
+/// The maximum number of commands in flight on a connection.
 const DEPTH: u64 = 40;
 /// The commands in flight while a [`Saved`] server is filled.
 const FILL_DEPTH: usize = 1000;
@@ -33,6 +33,7 @@ impl Valkey {
         let mut servers = Vec::new();
         let primary = format!("127.0.0.1:{}", ports[0]);
         store::empty_directory(data)?;
+
         for port in ports.iter().map(u16::to_string) {
             let directory = data.join(&port);
             let mut command = Command::new("valkey-server");
@@ -55,6 +56,7 @@ impl Valkey {
             servers.push(server.map_err(|error| format!("valkey-server: {error}"))?);
             store::wait_for_port(&primary)?;
         }
+
         load::block_on(LIMIT, async {
             let mut socket = TcpStream::connect(&primary).await?;
             send(&mut socket, Workload::Put, (0..KEYS).map(keys::name)).await?;
@@ -74,6 +76,7 @@ impl Valkey {
         let began = Instant::now();
         let before = cpu()?;
         let depth = calls.min(DEPTH);
+
         let connection = |seed| {
             let addr = self.primary.clone();
             let mut prng = Prng::new(seed);
@@ -93,6 +96,7 @@ impl Valkey {
                 Ok(count)
             }
         };
+
         let counts = load::block_on(duration, load::join((0..calls / depth).map(connection)))?;
         let count: usize = counts.into_iter().sum();
         let per_second = count as f64 / began.elapsed().as_secs_f64();
@@ -100,11 +104,11 @@ impl Valkey {
     }
 }
 
-/// One server without replicas, whose keys are in its snapshot. That is Valkey's fastest start.
+/// A single Valkey server without replicas, whose keys are all in its snapshot. That is Valkey's fastest way to restart.
 pub(crate) struct Saved {
     server: Server,
     addr: String,
-    /// The name of a key.
+    /// The name of a stored key, which is read after a restart.
     last: String,
 }
 
@@ -133,13 +137,13 @@ impl Saved {
         Ok(Saved { server, addr, last })
     }
 
-    /// Kills the server and starts it. Returns it with the seconds until it has answered a get.
+    /// Kills and restarts the server. Returns it with the seconds until it has served a read.
     pub(crate) fn restart(&mut self) -> Result<(&Server, f64)> {
         self.server.kill();
         let began = Instant::now();
         self.server.start()?;
 
-        // The error of a server that loads is shorter than a value, so only the first byte of a reply is awaited.
+        // Read only the first byte of the reply. While the server is loading, it replies with an error that is shorter than a value.
         store::retry(|| {
             let mut socket = std::net::TcpStream::connect(&self.addr)?;
             let mut kind = [0];

@@ -1,4 +1,4 @@
-//! Opens watchers, checks their events, and measures how long those take.
+//! Creates watchers, checks their events, and measures the latency of those events.
 
 use std::time::{Duration, Instant};
 
@@ -17,7 +17,7 @@ pub(crate) const WATCH: &str = "/etcdserverpb.Watch/Watch";
 /// The watchers of one connection.
 pub(crate) struct Watchers {
     pub(crate) stream: Stream,
-    /// The key of each watcher and the revision of its last event, by its id.
+    /// The key of each watcher and the revision of its last event, indexed by watch id.
     watched: Vec<(bytes::Bytes, i64)>,
 }
 
@@ -43,7 +43,7 @@ impl Watchers {
         Watchers::confirm(stream, watched).await
     }
 
-    /// Creates `count` watchers of `key`, each in a call of its own.
+    /// Creates `count` watchers of `key`, each on its own stream.
     pub(crate) async fn apart(
         connection: Connection,
         key: usize,
@@ -90,8 +90,7 @@ impl Watchers {
     }
 }
 
-/// Puts `key` at the leader for `duration`, one call at a time. Returns the time from the sending
-/// of each put until all watchers have its event.
+/// Puts `key` at the leader for `duration`, one call at a time. Returns, for each put, the time from sending it until all watchers have its event.
 pub(crate) async fn delays(
     leader: &Endpoint,
     mut streams: Vec<Watchers>,

@@ -1,4 +1,4 @@
-//! Reads the input as the objects of an archive: lists them, finds moments, reads the log, merges and prunes.
+//! Fuzzes the archive reader. The input becomes the objects of an archive, which the target lists, searches for restore points, reads, merges and prunes.
 
 #![no_main]
 
@@ -20,7 +20,7 @@ use mokv::backup::archive::{
 #[derive(Arbitrary, Debug)]
 enum Step<'a> {
     Base([u8; 5], &'a [u8]),
-    /// A segment with a revision, or without a content up to `end`. It need not fit the others.
+    /// A log segment with one revision, or an empty one that reaches to `end`. It need not be consistent with the other objects.
     Segment {
         start: (u8, u8),
         end: Option<(u8, u8)>,
@@ -96,7 +96,7 @@ fuzz_target!(|input: (Vec<Step<'_>>, bool, u8)| {
         catalog.log(catalog.revisions().0, catalog.revisions().1).for_each(drop);
         let Ok(point) = catalog.locate(at) else { continue };
         let _ = timeline.read_base(&catalog.bases[0], io::sink(), |_| {});
-        // Up to its first error, the log has each wanted revision once and in order.
+        // Up to its first error, the log must yield each requested revision once and in order.
         let mut next = catalog.bases[0].revision + 1;
         for part in catalog.changes(next, point.revision) {
             let Ok(part) = part else { return };

@@ -1,4 +1,4 @@
-//! Reads the input as the response of a watch, as an object of the log, and as the message in one.
+//! Fuzzes the decoding of an archive's log. The input is read as a watch response, as a log object, and as the compressed content of such an object.
 
 #![no_main]
 
@@ -29,19 +29,19 @@ fn object(mut rest: Bytes) {
 
 fuzz_target!(|bytes: &[u8]| {
     response(Events(Bytes::copy_from_slice(bytes)));
-    // Checksums are constant here.
+    // The fuzz targets replace CRC-32 by a constant, so this checksum is valid for any content.
     let empty = Segment::new(Head::default(), &Content::default()).encode();
     let crc = &empty[12..16];
     object([&empty[..16], bytes].concat().into());
 
-    // A block of DEFLATE that holds the input unchanged.
+    // An uncompressed DEFLATE block that holds the input.
     let len = bytes.len().min(0x3000) as u16;
     let block =
         [&[1][..], &len.to_le_bytes(), &(!len).to_le_bytes(), &bytes[..usize::from(len)]].concat();
     object(
         [&b"MOKVARCH\x01\0\0\0"[..], crc, &u64::from(len).to_le_bytes(), &block].concat().into(),
     );
-    // The head of revision 2 with that block as its content.
+    // The header of a segment for revision 2, with that block as its content.
     let size = |tag: u8, len: u16| [tag << 3, len as u8 | 0x80, (len >> 7) as u8];
     let extent = b"\x0a\x08\x0a\x02\x08\x02\x12\x02\x08\x03";
     let head = [&extent[..], &size(6, len), &size(7, len + 5), b"\x45", crc].concat();

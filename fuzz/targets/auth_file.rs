@@ -1,4 +1,4 @@
-//! Reads the input as the file of `mokv auth apply`, and looks up the line of its mistake.
+//! Parses the input as the file of `mokv auth apply`, including the lookup of the line number for an error.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! The certificate that the other end of a handshake shows.
+//! Verifies the input as the certificate that a server presents in a TLS handshake.
 
 #![no_main]
 

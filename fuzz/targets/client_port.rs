@@ -1,4 +1,4 @@
-//! Sends the input to the port for clients, as the bytes of a connection.
+//! Sends the input to the client port, as the bytes of a connection.
 
 #![no_main]
 
@@ -46,7 +46,7 @@ async fn run(started: Sender<SocketAddr>) {
     futures_lite::future::zip(accepting, serving).await;
 }
 
-/// The real service, on a cluster of one without a disk.
+/// The real service, on a single-member cluster without a disk.
 struct Member {
     solo: RefCell<Solo>,
     router: Router,
@@ -65,7 +65,7 @@ impl Backend for Member {
     }
 }
 
-/// Counts nothing.
+/// An observer that discards all metrics.
 struct Ignored;
 
 impl Observer for Ignored {

@@ -1,4 +1,4 @@
-//! Recovers a data directory in which the input has overwritten bytes and removed files.
+//! Recovers a data directory that the input has corrupted by overwriting bytes, truncating files and removing files.
 
 #![no_main]
 

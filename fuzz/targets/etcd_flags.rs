@@ -1,4 +1,4 @@
-//! Translates the input as etcd's flags: a line of arguments, a line of variables, and a config file.
+//! Parses the input as etcd's configuration: a line of arguments, a line of environment variables, and a config file.
 
 #![no_main]
 

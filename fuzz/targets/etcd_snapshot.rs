@@ -1,4 +1,4 @@
-//! Overwrites parts of a real snapshot of etcd, cuts it, and imports it into a store. Reads each part as a log of etcd too.
+//! Overwrites parts of a real etcd snapshot with the input, truncates it, and imports it into a store. Also reads each part of the input as an etcd WAL file.
 
 #![no_main]
 
@@ -9,7 +9,7 @@ use flate2::read::GzDecoder;
 use libfuzzer_sys::fuzz_target;
 use mokv::backup::{Backup, EtcdLog, Kind, Label, StoredCluster, Target, load};
 
-/// The snapshot without its SHA-256, which would only take time.
+/// The snapshot without its trailing SHA-256, whose verification would only slow the fuzzer down.
 static INTACT: LazyLock<Vec<u8>> = LazyLock::new(|| {
     let packed = include_bytes!("../../tests/fixtures/import/users-3.7.db.gz");
     let mut file = Vec::new();
@@ -32,7 +32,7 @@ fuzz_target!(|input: (u16, Vec<(u32, &[u8])>)| {
     _ = Label::read(Cursor::new(&file)).and_then(|it| it.is_continued_by(Cursor::new(&file)));
     let Ok(backup) = Backup::open(Cursor::new(file), true, 1 << 20, &|_, _, _| {}) else { return };
     let Some(keys) = backup.summary.etcd.as_ref().map(|it| it.keys) else { return };
-    // The limit leaves room for some of the history.
+    // Choose a memory limit that leaves space for only some of the history.
     let memory_bytes = (24 << 10) + usize::from(cut_bytes);
     let target = Target { memory_bytes, ..Target::unlimited(Kind::Mokv) };
     let Ok((_, parts)) = backup.restore(&target, |_, _, _| {}) else { return };

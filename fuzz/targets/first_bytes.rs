@@ -1,5 +1,4 @@
-//! Judges the input as the first bytes of a client of a starting server, and checks that TLS on or off only narrows
-//! the set of those that are held.
+//! Treats the input as the first bytes that a client sends to a starting server, which holds some connections until it has a leader. Checks that a port for both TLS and plaintext holds exactly the connections that a port for only one of them would hold.
 
 #![no_main]
 

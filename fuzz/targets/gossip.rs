@@ -1,5 +1,4 @@
-//! Hands the input to a gossip member as packets and push-pulls. After each, time passes and the
-//! member's own messages are taken.
+//! Passes the input to a gossip member as packets and push-pull messages. After each one, advances the time and drains the member's outgoing messages.
 
 #![no_main]
 

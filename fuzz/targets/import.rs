@@ -1,4 +1,4 @@
-//! Reads the input of `mokv import`, and checks that its pairs do not depend on the size of the reads.
+//! Parses the input as `mokv import` does, and checks that the key-value pairs do not depend on how the input is split into reads.
 
 #![no_main]
 
@@ -7,7 +7,7 @@ use std::io::Read;
 use libfuzzer_sys::fuzz_target;
 use mokv::cli::ImportedPairs;
 
-/// The starts that lead into each format, so that the fuzzer need not find them.
+/// Prefixes that select each input format, so that the fuzzer need not discover them.
 const STARTS: [&str; 4] = [
     "",
     r#"[{"Key":"k","Flags":0,"Value":"dg==""#,

@@ -1,4 +1,4 @@
-//! Decodes the input as a message between members, and what a replica decodes in it.
+//! Decodes the input as a peer message, including the commands and entries that a replica would decode from it.
 
 #![no_main]
 

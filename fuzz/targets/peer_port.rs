@@ -1,4 +1,4 @@
-//! Sends the input to the port between members: as the bytes of a connection, and as a packet.
+//! Sends the input to the peer port, both as the bytes of a TCP connection and as a UDP packet.
 
 #![no_main]
 
@@ -33,7 +33,7 @@ async fn run(started: Sender<SocketAddr>) {
     std::future::pending::<()>().await;
 }
 
-/// Ignores the events of the transport, and succeeds every other cluster.
+/// Ignores the transport's events. For dials to an even node id, claims to have replaced the foreign cluster, so that the fencing code runs too.
 struct Ignored;
 
 impl PeerEvents for Ignored {

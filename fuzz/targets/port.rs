@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use mokv::runtime::{self, Io};
 
-/// Runs `server` on an executor of its own. Returns the address that it sends.
+/// Runs `server` on its own executor, and returns the address that `server` sends through the channel.
 pub fn start<F: Future<Output = ()> + 'static>(
     server: impl FnOnce(Sender<SocketAddr>) -> F + Send + 'static,
 ) -> SocketAddr {
@@ -16,7 +16,7 @@ pub fn start<F: Future<Output = ()> + 'static>(
     addr.recv().expect("the server starts")
 }
 
-/// Sends `input` on a new connection and ends it. Checks that the server ends it, too.
+/// Sends `input` on a new connection and shuts down the write side. Checks that the server then closes the connection.
 pub fn send(addr: SocketAddr, input: &[u8]) {
     let mut connection = TcpStream::connect(addr).expect("the server accepts");
     connection.set_read_timeout(Some(Duration::from_mins(1))).expect("a valid timeout");

@@ -1,4 +1,4 @@
-//! Decodes the input as a snapshot that arrives in pieces.
+//! Decodes the input as a snapshot that arrives in chunks.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! Parses the input as the text of `mokv txn`, and checks that both kinds of quotes agree on it.
+//! Parses the input as the text of `mokv txn`, and checks that single-quoting it gives the same value as escaping it in double quotes.
 
 #![no_main]
 

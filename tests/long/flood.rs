@@ -16,16 +16,15 @@ use mokv_test_support::keys::write_all;
 
 /// The time for which each flood lasts.
 const FLOOD: Duration = Duration::from_secs(5);
-/// The longest time that a write may take meanwhile. It waits for its turn among the connections of
-/// the flood, which share what the replica leaves of the executor's time.
+/// The time limit for a write during a flood. The write queues behind the flooding connections, which share the executor time that the replica does not use.
 const WRITE_LIMIT: Duration = Duration::from_secs(4);
-/// The keys that each list reads.
+/// The number of keys that each list reads.
 const KEYS: u64 = 20_000;
-/// The keys that each large transaction compares.
+/// The number of keys that each large transaction compares.
 const COMPARED_KEYS: u64 = 60_000;
-/// The transactions that are sent at once.
+/// The number of large transactions that are sent at once.
 const LARGE_TXNS: usize = 200;
-/// The lists that a client starts before it cancels them.
+/// The number of lists that a client starts before it cancels them.
 const LISTS: usize = 16;
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 const PRIORITY: &[u8] = b"\0\0\x05\x02\0\0\0\0\x03\0\0\0\0\x10";
@@ -34,7 +33,7 @@ const PING: &[u8] = b"\0\0\x08\x06\0\0\0\0\0mokvmokv";
 const WINDOW_UPDATE: &[u8] = b"\0\0\x04\x08\0\0\0\0\0\0\0\0\x01";
 /// `:method: POST`, `:scheme: http`, `:path: /api.KV/List`, `content-type: application/grpc`.
 const LIST_HEADERS: &[u8] = b"\x83\x86\x04\x0c/api.KV/List\x0f\x10\x10application/grpc";
-/// The most lines that a server may log during a flood.
+/// The maximum number of lines that a server may log during a flood.
 const MAX_LOG_LINES: usize = 100;
 
 #[tokio::test]
@@ -43,7 +42,7 @@ async fn no_number_of_large_transactions_causes_an_election() {
     let client = Arc::new(cluster.client());
     write_all(&client, COMPARED_KEYS).await;
     let before = cluster.status(0).await.expect("it serves");
-    // It compares all keys.
+    // This compare covers all keys, which makes the transaction expensive.
     let compare = Compare {
         range_end: vec![0].into(),
         key: vec![0].into(),
@@ -113,13 +112,13 @@ struct Flood {
 }
 
 impl Flood {
-    /// Repeats `frame` on each connection, or else starts and cancels lists.
+    /// Starts a flood that repeats `frame` on each connection. Without a frame, it starts and cancels lists.
     fn start(addr: &str, connections: usize, frame: Option<&'static [u8]>) -> Flood {
         let addr = addr.to_owned();
         let is_over = Arc::new(AtomicBool::new(false));
         let over = Arc::clone(&is_over);
         let sender = thread::spawn(move || {
-            // The servers need the machine's cores more.
+            // Lower this thread's priority, so that the flood does not take CPU time from the servers.
             rustix::process::setpriority_process(None, 19)
                 .expect("a thread may lower its priority");
             let mut open: Vec<Connection> =
@@ -161,7 +160,7 @@ impl Connection {
         Connection { socket, frame, next_stream: 1, unsent: PREFACE.to_vec() }
     }
 
-    /// Sends as much as the server takes, and drops its answers.
+    /// Sends as much as the server accepts, and discards its responses.
     fn send_and_discard(&mut self) -> io::Result<u64> {
         let mut is_answered = false;
         while let Ok(1..) = self.socket.read(&mut [0; 64 << 10]) {
@@ -179,7 +178,7 @@ impl Connection {
         Ok(sent as u64)
     }
 
-    /// Cancels the lists that have begun, and starts others.
+    /// Queues frames that cancel the running lists and start new ones.
     fn put_lists(&mut self) {
         for stream in (1..self.next_stream).step_by(2).rev().take(LISTS) {
             put_frame(&mut self.unsent, 3, 0, stream, &[0, 0, 0, 8]);

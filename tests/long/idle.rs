@@ -14,7 +14,7 @@ use mokv_test_support::memory::resident_mib;
 const KEYS: u64 = 3_000_000;
 /// The length of each test in minutes, unless `MOKV_IDLE_MINUTES` is set.
 const MINUTES: u64 = 30;
-/// The store grows until it has its ten minutes of history.
+/// The minutes for which the store's memory may grow, until it holds its ten minutes of history.
 const GROWING_MINUTES: usize = 10;
 const MINUTE: Duration = Duration::from_mins(1);
 
@@ -46,14 +46,14 @@ async fn a_cluster_under_steady_load_has_no_election_and_does_not_grow() {
         let before = least(first, i);
         let after = least(second, i);
         assert!(10 * after <= 11 * before, "memory grew from {before} to {after} MiB: {seen:?}");
-        // Two snapshots, one that is being written, and a log that is smaller than a snapshot.
+        // The disk may hold two snapshots, a third that is being written, and a log that is smaller than a snapshot.
         let used = disk_bytes(&node.data_dir);
         let snapshot = largest_file_bytes(&node.data_dir);
         assert!(used <= 4 * snapshot, "{used} bytes on disk, with snapshots of {snapshot}");
     }
 }
 
-/// Returns the least memory of member `i`. It rises and falls with snapshots.
+/// Returns the minimum of the memory samples of member `i`. The minimum is used because memory rises and falls with snapshots.
 fn least(seen: &[Vec<u64>], i: usize) -> u64 {
     seen.iter().map(|sizes| sizes[i]).min().expect("there were minutes")
 }

@@ -23,22 +23,22 @@ const KEYS: u64 = 10_000_000;
 const MINUTES: u64 = 10;
 /// The pause of the disk probe after each write.
 const PROBE_PAUSE: Duration = Duration::from_millis(10);
-/// The number of times that writes are measured, alone and during lists in turn.
+/// The number of pairs of measurements: writes alone, and writes during lists.
 const LIST_PAIRS: usize = 5;
 const LIST_TIME: Duration = Duration::from_secs(15);
-/// 16 MB of keys and values.
+/// The number of keys for 16 MB of keys and values.
 const FEW_KEYS: u64 = 200_000;
 /// The number of keys that are deleted at once.
 const DELETED_KEYS: u64 = 1_000_000;
-/// The number of times that writes are measured beside snapshots.
+/// The number of times that writes are measured during snapshots.
 const RUNS: usize = 5;
-/// The time in which each member takes a snapshot, because values of this size fill its log.
+/// The duration of a run. The filler values grow the log so fast that each member takes a snapshot in this time.
 const SNAPSHOT_TIME: Duration = Duration::from_secs(90);
 const FILLER_BYTES: usize = 64 << 10;
 const FILLER_PAUSE: Duration = Duration::from_millis(8);
-/// The limit to the slowest write in the median run, in addition to the slowest one of the disk.
+/// The limit on the slowest write of the median run, after subtracting the slowest write of the disk itself.
 const SLOWEST: Duration = Duration::from_millis(50);
-/// The most memory of a member under the load of [`overwrite`]: the items, and the log of a snapshot and a half.
+/// The memory limit of a member under the load of [`overwrite`]: the keys, plus a log of one and a half times the size of a snapshot.
 const MAX_STEADY_MIB: u64 = 256;
 
 #[tokio::test]
@@ -116,8 +116,7 @@ async fn a_delete_of_a_million_keys_causes_no_election() {
     assert_eq!(cluster.status(0).await.expect("it answers").term, term, "no one was elected");
 }
 
-/// Overwrites keys under an ordinary load while `other` runs. Returns the duration of the slowest
-/// write, less that of the slowest one to the same disk.
+/// Overwrites keys at an ordinary rate while `other` runs. Returns the latency of the slowest write, minus that of the slowest raw write to the same disk.
 async fn slowest_beside(
     cluster: &Cluster,
     keys: u64,
@@ -144,7 +143,7 @@ fn median(durations: &mut [Duration]) -> Duration {
     durations[durations.len() / 2]
 }
 
-/// Writes large values for `time`, so that snapshots are due.
+/// Writes large values for `time`, so that the members take snapshots.
 async fn fill_log(client: &Client, time: Duration) {
     let end = Instant::now() + time;
     while Instant::now() < end {
@@ -166,7 +165,7 @@ impl Lists {
         let leader = cluster.leader().await;
         let endpoint = format!("--endpoints={}", cluster.nodes[leader].rpc_addr);
         let done = cluster.directory().join("lists");
-        // Real clients have their own machines. This one gets the CPU time that the members leave.
+        // Run the client at low priority, so that it takes no CPU time from the members. Real clients have their own machines.
         let shell = Command::new("sh")
             .args(["-c", "while nice -n 19 \"$@\" > /dev/null; do echo; done", "sh"])
             .args([mokv().as_os_str(), "list".as_ref(), "--timeout=1m".as_ref(), endpoint.as_ref()])
@@ -187,7 +186,7 @@ impl Lists {
     }
 }
 
-/// Writes to the disk as a log does, to tell the pauses of the members from those of the disk.
+/// Writes to the disk as a log does, to distinguish pauses of the disk from pauses of the members.
 struct DiskProbe {
     stop: Sender<()>,
     writes: JoinHandle<Duration>,

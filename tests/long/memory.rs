@@ -1,5 +1,4 @@
-//! Checks that no member's resident memory passes 4/3 of its limit: the size of a container in which
-//! that limit is the default.
+//! Checks that no member's resident memory exceeds 4/3 of its memory limit. The default limit is 3/4 of the container's memory, so a member above that would be killed.
 
 use mokv_client::Client;
 use mokv_client::etcdserverpb::request_op::Request;
@@ -12,7 +11,7 @@ use mokv_test_support::memory_limit::{
 use mokv_test_support::poll::{self, ensure};
 use tokio::task::JoinSet;
 
-/// The number of concurrent large reads, and the most keys of each.
+/// The number of concurrent large reads, and the maximum number of keys in each.
 const READS: (usize, i64) = (4, 100_000);
 
 #[tokio::test]
@@ -22,7 +21,7 @@ async fn the_limit_holds_through_fill_overwrites_a_transfer_and_a_restart() {
     write(&cluster, 0..keys, KIB).await;
     check_peaks(&cluster, "half full");
 
-    // This member misses so much that a snapshot replaces its store.
+    // This member will miss so many writes that it needs a snapshot to catch up.
     let behind = (cluster.leader().await + 1) % 3;
     write(&cluster, 0..keys, KIB).await;
     check_peaks(&cluster, "overwritten");
@@ -110,7 +109,7 @@ async fn a_sole_voter_keeps_a_lowered_limit_at_its_start_and_another_member_warn
     }
 }
 
-/// Writes keys from `first` on until the memory is full. Returns the first unused one.
+/// Writes keys from the number `first` on until the memory is full. Returns the first unused number.
 async fn fill(cluster: &Cluster, first: u64, value_bytes: u64) -> u64 {
     let end = first + limit_bytes() / value_bytes.max(32);
     let next = write_some(cluster, first..end, value_bytes, true).await;

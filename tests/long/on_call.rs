@@ -1,4 +1,4 @@
-//! Tests that `mokv top` names who causes the load, among many clients and a million keys.
+//! Tests that `mokv top` identifies the clients that cause load, among many clients and a million keys.
 
 use std::time::{Duration, Instant};
 
@@ -27,7 +27,7 @@ async fn connect(addr: &str) -> h2::client::SendRequest<bytes::Bytes> {
     sender
 }
 
-/// Repeats a call at an interval, on a connection of its own.
+/// Repeats a call at an interval, on its own connection.
 async fn repeat(
     addr: String,
     agent: String,
@@ -46,7 +46,7 @@ async fn repeat(
     }
 }
 
-/// Watches the prefix `hot/`, and reads nothing.
+/// Watches the prefix `hot/`, and never reads the events.
 async fn stall(addr: String) {
     let request = http::Request::post(format!("http://{addr}/etcdserverpb.Watch/Watch"));
     let request =

@@ -1,8 +1,6 @@
 //! Runs the Rust client and etcd's Go client behind the proxies of docs/proxies.md: `make proxies`.
 //!
-//! Each client holds a lock, and works in rounds: concurrent writes of one key under the lock, a read, and the
-//! wait for the events of those writes. A call may fail only once a member is frozen. A lost or repeated write
-//! or event, and a lost lock, end the test.
+//! Each client holds a lock, and works in rounds. In a round it writes one key concurrently under the lock, reads the key, and waits for the events of those writes. A call may fail only after a member has been frozen. The test fails on a lost or duplicated write or event, and on a lost lock.
 
 mod plain_keys;
 
@@ -32,11 +30,11 @@ const KEY: &str = "rust";
 const WRITERS: usize = 8;
 const LOCK_TTL: Duration = Duration::from_secs(30);
 const ROUND_PAUSE: Duration = Duration::from_millis(20);
-/// A client is served once it has made so many rounds in a row without a failure.
+/// A client counts as served once it has completed this many rounds in a row without a failure.
 const GOOD_ROUNDS: usize = 10;
 const RECOVERY_LIMIT: Duration = Duration::from_secs(90);
 
-/// Returns the configuration of HAProxy, which the manual has as a listing and a diff for TLS.
+/// Returns HAProxy's configuration from the manual, which has a listing for plaintext and a diff for TLS.
 fn haproxy_configuration(has_tls: bool) -> String {
     let manual = fs::read_to_string(MANUAL).expect(MANUAL);
     let (_, section) = manual.split_once("## HAProxy\n").expect("the manual has this heading");
@@ -72,7 +70,7 @@ fn nginx_configuration(name: &str, has_tls: bool) -> String {
     lines.join("\n")
 }
 
-/// Starts a cluster. With TLS, also writes the proxy's certificate, and returns the authority's file.
+/// Starts a cluster. With TLS, also writes the proxy's certificate, and returns the path of the CA's certificate.
 async fn start_cluster(size: usize, has_tls: bool) -> (Cluster, PathBuf) {
     let mut cluster = Cluster::empty();
     let mut ca = PathBuf::new();
@@ -87,7 +85,7 @@ async fn start_cluster(size: usize, has_tls: bool) -> (Cluster, PathBuf) {
     (cluster.grow(size).await, ca)
 }
 
-/// Starts a proxy at `addr`, in front of three `members`. Its `name` is `HAProxy`, or the stem of a file for nginx.
+/// Starts a proxy at `addr`, in front of three `members`. `name` is `HAProxy`, or the stem of an nginx config file.
 fn start_proxy(name: &str, addr: &str, members: &[String], cluster: &Cluster) -> Process {
     let has_tls = cluster.options.tls.is_some();
     let (program, text) = match name {
@@ -121,7 +119,7 @@ fn start_proxy(name: &str, addr: &str, members: &[String], cluster: &Cluster) ->
         .expect(name)
 }
 
-/// Makes rounds for ever, and logs a line for each, as the Go client does.
+/// Runs rounds in an endless loop, and logs a line for each, as the Go client does.
 async fn make_rounds(client: &Client, log: &RefCell<String>) {
     let lock = client.lock("rust-lock", LOCK_TTL).await.expect("it is free");
     let mut watch = client.watch(WatchCreateRequest::new(KEY)).await.expect("it serves");
@@ -198,7 +196,7 @@ impl Clients<'_> {
     }
 }
 
-/// Each read has a new connection, because HAProxy balances connections.
+/// Reads through the proxy until it has used all members. Each read opens a new connection, because HAProxy balances connections, not requests.
 async fn until_all_are_used(connect: &impl Fn() -> Client, proxy: &mut Process) {
     let mut used = BTreeSet::new();
     poll::until("the proxy uses all members", READY_LIMIT, async || {
@@ -238,7 +236,7 @@ async fn test(name: &str, has_tls: bool) {
         }
         assert!(pipelined_calls > 0);
         assert_eq!(clients.failures(), [""; 0], "calls have failed in the rolling restart");
-        // One of the members leads, and each stream is on one.
+        // Freeze each member once, to cover the leader and the member of each stream.
         for member in 0..3 {
             cluster.signal(member, Signal::STOP);
             clients.until_served("while a member is frozen").await;

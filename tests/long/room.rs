@@ -9,12 +9,12 @@ use mokv_test_support::room::{VALUE_BYTES, fill, wait_for_room};
 
 /// The memory limit in a container of 128 MiB.
 const SMALL_MEMORY: &str = "max-memory-bytes: 100663296\n";
-/// The time for which no value is taken once only keys need the memory.
+/// The memory counts as filled by keys alone once puts have been rejected for this long.
 const FULL_TIME: Duration = Duration::from_secs(3);
-/// The clients that overwrite keys, which have half of that memory.
+/// The number of clients that overwrite keys. Together, their keys take half of the memory limit.
 const WRITERS: u64 = 32;
 const KEYS_OF_WRITER: u64 = 24;
-/// The overwrites of each client. All together need 256 MiB.
+/// The number of overwrites by each client. In total they write 256 MiB.
 const OVERWRITES: u64 = 128;
 
 #[tokio::test]
@@ -25,7 +25,7 @@ async fn full_memory_refuses_only_values_until_keys_are_deleted() {
     let client = cluster.client();
     let mut written = 0;
     let mut full_since = Instant::now();
-    // Snapshots make room for some more values.
+    // Keep trying, because a snapshot frees memory for some more values.
     while full_since.elapsed() < FULL_TIME {
         let next = fill(&client, written, "memory").await;
         if next > written {

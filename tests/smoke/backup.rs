@@ -16,7 +16,7 @@ async fn the_data_of_a_lost_cluster_is_recovered_from_one_member() {
     let status = cluster.status(leader).await.expect("it answers");
     cluster.kill_all();
 
-    // Any two members have all acknowledged writes between them.
+    // Any two of the three members together have all acknowledged writes.
     let mut survivors = Vec::new();
     for node in &cluster.nodes[..2] {
         let file = node.data_dir.with_extension("mokv").display().to_string();

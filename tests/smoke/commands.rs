@@ -1,4 +1,4 @@
-//! Tests conditional writes, prefixes and transactions by the commands for keys.
+//! Tests conditional writes, prefixes and transactions through the `mokv` commands for keys.
 
 use mokv_test_support::cli::{self, FAILED, NOT_FOUND, at, command, on_first_member};
 use mokv_test_support::cluster::Cluster;
@@ -62,6 +62,6 @@ async fn a_transaction_is_read_from_stdin() {
     let create = "mod(\"k\") = \"0\"\n\nput k 'the value'\n\nget k\n";
     assert_eq!(run(create).await, "SUCCESS\nOK\n");
     assert_eq!(run(create).await, "FAILURE\nk\tthe value\n");
-    // The log has no transaction that only reads.
+    // A read-only transaction takes another path, because it is never written to the log.
     assert_eq!(run("\nget k\n").await, "SUCCESS\nk\tthe value\n");
 }

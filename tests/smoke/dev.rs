@@ -1,4 +1,4 @@
-//! Tests `mokv dev` and the commands that it proposes.
+//! Tests `mokv dev` and the example commands that it prints.
 
 use std::fs;
 use std::path::Path;
@@ -14,9 +14,9 @@ use mokv_test_support::process::Process;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::net::TcpStream;
 
-/// The number of ports from the base port on that three nodes use.
+/// The number of consecutive ports, starting at the base port, that three nodes use.
 const SPAN: usize = 30;
-/// The time in which the kernel closes the io_uring files of a process that has ended.
+/// The time limit for the kernel to close the io_uring files of a process that has exited.
 const STOPPED_LIMIT: Duration = Duration::from_secs(1);
 /// The time limit for the nodes to stop after `mokv dev` was killed.
 const ORPHAN_LIMIT: Duration = Duration::from_secs(15);

@@ -37,7 +37,7 @@ fn a_port_with_a_listener_is_skipped() {
 #[ignore = "runs in a process without other tests, which the test above starts"]
 fn listen_at_the_next_port() {
     let next = free_ports(1)[0] + 1;
-    // If this fails, another program is the listener.
+    // If the bind fails, another program already listens there, which serves the test just as well.
     let _listener = TcpListener::bind(("127.0.0.1", next));
     assert!(!free_ports(3).contains(&next));
 }

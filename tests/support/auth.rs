@@ -28,7 +28,7 @@ pub async fn call(
 ) -> Result<Bytes, String> {
     let socket = TcpStream::connect(addr).await.expect("the port is open");
     let (sender, connection) = h2::client::handshake(socket).await.expect("it speaks HTTP/2");
-    // It ends when the handles of the call are dropped.
+    // The connection's task ends when the handles of the call are dropped.
     tokio::spawn(connection);
     let request = http::Request::post(format!("http://{addr}{}", method.path()));
     let request = request.header("content-type", "application/grpc");
@@ -36,7 +36,7 @@ pub async fn call(
     let request = request.body(()).expect("the headers are well formed");
     let mut sender = sender.ready().await.expect("the connection is open");
     let (response, mut stream) = sender.send_request(request, false).expect("it is open");
-    // A refusal may come before the body is sent.
+    // Ignore a send error, because the server may reject the call before the body is sent.
     let _ = stream.send_data(framed(message), true);
     let (head, mut body) = response.await.expect("the server answers").into_parts();
     let mut bytes = BytesMut::new();
@@ -51,7 +51,7 @@ pub async fn call(
     Err(text.unwrap_or_default().replace("%20", " "))
 }
 
-/// Makes a call that must succeed. It is repeated only if it had no effect for lack of a leader.
+/// Makes a call that must succeed. Retries only if the call had no effect because there was no leader.
 pub async fn send(addr: &str, method: Method, token: &str, request: impl Message) -> Bytes {
     send_encoded(addr, method, token, &request.encode_to_vec()).await
 }
@@ -111,13 +111,13 @@ pub async fn disable(addr: &str) {
     send(addr, Method::AuthDisable, &login(addr, "root").await, ()).await;
 }
 
-/// Writes a key, and returns the text of the error.
+/// Writes a key. Returns the text of the error, or `None` on success.
 pub async fn put(addr: &str, token: &str, key: &str) -> Option<String> {
     let put = pb::PutRequest { key: key.to_owned().into(), ..Default::default() };
     call(addr, Method::Put, token, &put.encode_to_vec()).await.err()
 }
 
-/// Asserts that a user cannot revoke a lease. The log has that attempt.
+/// Asserts that a user cannot revoke a lease. The denied attempt is still written to the Raft log.
 pub async fn assert_lease_is_refused(addr: &str, token: &str, id: i64) {
     let revoke = pb::LeaseRevokeRequest { id }.encode_to_vec();
     assert!(
@@ -125,7 +125,7 @@ pub async fn assert_lease_is_refused(addr: &str, token: &str, id: i64) {
     );
 }
 
-/// Asserts that access control is on, and that alice has the rights that [`add_users`] gave her.
+/// Asserts that access control is on, and that alice has the permissions that [`add_users`] gave her.
 pub async fn assert_guarded(addr: &str, alice: &str) {
     let get = async |token, key: &str| {
         let range = pb::RangeRequest { key: key.to_owned().into(), ..Default::default() };

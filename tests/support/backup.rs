@@ -1,4 +1,4 @@
-//! Restores backups, and reads the keys to compare.
+//! Restores backups, and reads a cluster's keys for comparison.
 
 use std::fs;
 use std::time::{Duration, UNIX_EPOCH};
@@ -27,13 +27,13 @@ pub async fn start_from(cluster: &mut Cluster, file: &str, flags: &[&str]) {
     cluster.wait_for_voters(&cluster.running()).await;
 }
 
-/// Returns the revision at which a restore or a force continues now: 100 times the milliseconds since 2026.
+/// Returns the revision at which a restore or a forced recovery would continue now: 100 times the milliseconds since the start of 2026.
 pub fn revision_by_clock() -> u64 {
     let start = UNIX_EPOCH + Duration::from_secs(1_767_225_600);
     100 * start.elapsed().expect("the clock is set").as_millis() as u64
 }
 
-/// Returns all keys as they were at a revision, or are now if it is 0.
+/// Returns all keys at `revision`, or the current ones if `revision` is 0.
 pub async fn all(client: &Client, revision: i64) -> Vec<KeyValue> {
     let key = Bytes::from_static(&[0]);
     let range_end = Bytes::from_static(&[0]);

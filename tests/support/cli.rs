@@ -1,4 +1,4 @@
-//! Runs one command of `mokv` to its end.
+//! Runs a `mokv` command to completion, and checks its result.
 
 use std::ffi::OsStr;
 use std::path::Path;
@@ -15,7 +15,7 @@ pub const FAILED: i32 = 1;
 /// The exit code for a key without a value.
 pub const NOT_FOUND: i32 = 3;
 
-/// The result of a command.
+/// The exit code and the output of a finished command.
 #[derive(Debug)]
 pub struct Ran {
     pub code: Option<i32>,
@@ -31,19 +31,19 @@ impl Ran {
         self.stdout
     }
 
-    /// Asserts the exit code, and a part of stderr.
+    /// Asserts that the command exited with `code`, and that its stderr contains `text`.
     #[track_caller]
     pub fn says(&self, code: i32, text: &str) {
         assert!(self.code == Some(code) && self.stderr.contains(text), "no {text:?} in {self:?}");
     }
 }
 
-/// Returns a command with the words of `line`, and without the variables of the test.
+/// Returns a `mokv` command with the words of `line` as arguments, and without the test's environment variables.
 pub fn command(line: &str) -> Command {
     command_of(&mokv(), line.split(' '))
 }
 
-/// Returns such a command for any executable.
+/// Like `command`, for any executable.
 pub fn command_of(binary: &OsStr, words: impl Iterator<Item: AsRef<OsStr>>) -> Command {
     let mut command = Command::new(binary);
     command.args(words).env_clear().kill_on_drop(true);

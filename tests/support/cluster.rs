@@ -23,16 +23,15 @@ use crate::process::Process;
 
 /// The time limit for a server to start, join, catch up on a small log and serve.
 pub const READY_LIMIT: Duration = Duration::from_secs(30);
-/// The time limit for a server to stop. The server gives its clients ten seconds of it.
+/// The time limit for a server to stop. Up to ten seconds of it are the server's drain timeout.
 pub const STOP_LIMIT: Duration = Duration::from_secs(15);
-/// The lines at the end of each log that a failed test prints.
+/// The number of lines at the end of each server's log that a failed test prints.
 const LOG_TAIL_LINES: usize = 60;
 
-/// The right of one test to run servers. All clusters of that test share it.
+/// The process-wide lock that lets one test at a time run servers. All clusters of that test share the guard.
 type Turn = MutexGuard<'static, ()>;
 
-/// Waits until no other thread has a cluster. A thread that has one keeps its turn, since it would
-/// otherwise wait for itself.
+/// Waits until no other thread has a cluster. A thread that already holds the lock shares its guard, because it would otherwise deadlock.
 fn take_turn() -> Rc<Turn> {
     static ONE_TEST_AT_A_TIME: Mutex<()> = Mutex::new(());
     thread_local!(static OWN_TURN: RefCell<Weak<Turn>> = const { RefCell::new(Weak::new()) });
@@ -56,18 +55,18 @@ pub struct Node {
     pub data_dir: PathBuf,
     pub config: PathBuf,
     pub log: PathBuf,
-    /// The network namespace in which it runs, if not that of the test.
+    /// The network namespace in which the member runs, or `None` for that of the test.
     pub namespace: Option<String>,
     process: Option<Process>,
 }
 
-/// Members that know each other, in one temporary directory.
+/// A cluster of server processes, with all their files in one temporary directory.
 #[derive(Debug)]
 pub struct Cluster {
     pub nodes: Vec<Node>,
     /// The size of the tmpfs that each data directory is on, or `None` without a tmpfs.
     volume_mib: Option<u64>,
-    /// Lines for the config files of new members.
+    /// Extra lines for the config files of new members.
     pub settings: String,
     /// The executable of the members that start next.
     pub binary: OsString,
@@ -124,8 +123,7 @@ impl Cluster {
         self.directory.as_ref().expect("it is taken only by drop").path()
     }
 
-    /// Writes the config file of a new member, in the format of the Go program, and returns its
-    /// number. The first member bootstraps. Each other one joins through all members before it.
+    /// Writes the config file of a new member, in the format of the earlier Go implementation, and returns the member's number. The first member bootstraps. Each later one has all earlier members as its seeds.
     pub fn add_node(&mut self) -> usize {
         let number = self.nodes.len();
         let name = format!("node-{number}");
@@ -164,7 +162,7 @@ impl Cluster {
         number
     }
 
-    /// Starts a member that does not run.
+    /// Starts a member that is not running.
     pub fn start_node(&mut self, number: usize) {
         let node = &mut self.nodes[number];
         assert!(node.process.is_none(), "{} runs already", node.name);
@@ -207,7 +205,7 @@ impl Cluster {
         poll::until_exit(&mut self.take_process(number), STOP_LIMIT).await;
     }
 
-    /// Returns the process of a member. The cluster no longer stops it.
+    /// Takes the process of a member out of the cluster, which then no longer manages or stops it.
     pub fn take_process(&mut self, number: usize) -> Process {
         self.nodes[number].process.take().expect("it runs")
     }
@@ -228,7 +226,7 @@ impl Cluster {
         (0..self.nodes.len()).filter(|number| self.nodes[*number].process.is_some()).collect()
     }
 
-    /// Lets clients wait for calls whose duration depends on the speed of the machine.
+    /// Raises the clients' timeouts, for calls whose duration depends on the speed of the machine.
     pub fn patient(mut self) -> Cluster {
         self.options.timeout = Duration::from_mins(2);
         self.options.try_timeout = self.options.timeout;
@@ -264,7 +262,7 @@ impl Cluster {
         }
     }
 
-    /// Waits until each of these members reports that they are the voters, without a learner.
+    /// Waits until each of these members reports that exactly they are the voters, and that there is no learner.
     pub async fn wait_for_voters(&self, numbers: &[usize]) {
         let expected: Vec<&str> =
             numbers.iter().map(|number| self.nodes[*number].name.as_str()).collect();
@@ -282,7 +280,7 @@ impl Cluster {
         }
     }
 
-    /// Returns the members of the cluster, as the one at `addr` knows them.
+    /// Returns the members of the cluster, as the member at `addr` reports them.
     pub async fn servers_of(&self, addr: &str) -> Result<Vec<Server>, String> {
         let client = Client::new([addr], self.options.clone()).expect("the address is well formed");
         client.servers().await.map_err(|error| error.to_string())

@@ -20,9 +20,9 @@ pub struct Running {
 }
 
 impl Running {
-    /// Starts `line` with one member as its endpoint, and with a shell script unless that is empty.
+    /// Starts `line` with one member as its endpoint. Unless `script` is empty, it is passed as the shell command to run.
     pub fn start(cluster: &Cluster, member: usize, line: &str, script: &str) -> Running {
-        // Under `nohup`, the command would inherit that SIGHUP is ignored.
+        // Reset the signal dispositions. Under `nohup`, the command would otherwise inherit an ignored SIGHUP.
         let mut command = command_of("env".as_ref(), ["--default-signal"].iter());
         command.arg(mokv()).args(line.split(' '));
         command.args(["--endpoints", &cluster.nodes[member].rpc_addr]);
@@ -54,7 +54,7 @@ impl Running {
         kill_process(id.expect("it runs"), signal).expect("it is a child");
     }
 
-    /// Waits until no process has the output open. Returns the exit code.
+    /// Waits until every process has closed the command's stdout, and returns the exit code.
     pub async fn code(mut self) -> Option<i32> {
         assert_eq!(self.next().await, None);
         self.child.wait().await.expect("it is a child").code()
@@ -69,7 +69,7 @@ pub async fn until_queued(endpoint: &str, count: usize) {
     .await;
 }
 
-/// Creates a key exactly once. Returns the line of its event.
+/// Creates a key exactly once. Returns the line that `mokv watch` prints for it.
 pub async fn create(client: &Client, key: &str) -> String {
     poll::until("the key is created", READY_LIMIT, async || {
         client.set_if_revision(key, "v", 0).await?;

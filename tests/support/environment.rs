@@ -4,14 +4,14 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::{env, fs};
 
-/// Returns the number in an environment variable, or `usual` if it is unset.
+/// Returns the parsed value of the environment variable `name`, or `usual` if it is unset.
 pub fn setting<T: FromStr>(name: &str, usual: T) -> T {
     let number =
         |text: String| text.parse().ok().unwrap_or_else(|| panic!("{name}={text}: no number"));
     env::var(name).map_or(usual, number)
 }
 
-/// Returns cargo's directory for the files of tests. Unlike `/tmp`, it is rarely in memory.
+/// Returns cargo's directory for the files of tests. Unlike `/tmp`, it is rarely a tmpfs, so tests use a real disk.
 pub fn temporary_directory() -> PathBuf {
     // Cargo gives `CARGO_TARGET_TMPDIR` only to test programs, not to their libraries.
     let build = option_env!("CARGO_BUILD_BUILD_DIR").or(option_env!("CARGO_TARGET_DIR"));

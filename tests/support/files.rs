@@ -1,4 +1,4 @@
-//! Measures and damages the files of a member.
+//! Measures and corrupts the files of a member.
 
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use crate::cluster::Cluster;
 
-/// Returns the path of the other file on a member's volume, which only the member has mounted.
+/// Returns the path of the ballast file, which takes up space on a member's volume. The volume is mounted only in the member's namespace.
 pub fn ballast_of(cluster: &Cluster, number: usize) -> PathBuf {
     let data_dir = &cluster.nodes[number].data_dir;
     let root = PathBuf::from(format!("/proc/{}/root", cluster.nodes[number].id()));

@@ -1,4 +1,4 @@
-//! Unpacks the files of etcd that `tests/fixtures/import/record` made.
+//! Unpacks the etcd files that the script `tests/fixtures/import/record` created.
 
 use std::fs::{self, File};
 use std::io::Read;
@@ -11,7 +11,7 @@ use crate::cli;
 use crate::cluster::Cluster;
 use crate::site::Site;
 
-/// Puts the directories of one recorded state over those of the site.
+/// Unpacks the data directories of one recorded `state` of a frozen etcd over those of `site`.
 pub fn unpack_frozen(site: &Site, state: &str) {
     let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/import/frozen.tar.gz");
     let mut tar = Command::new("tar");
@@ -31,7 +31,7 @@ pub async fn start_from(name: &str, flags: &str) -> Cluster {
     start_with(name, &format!(" --bump-revision=0{flags}")).await
 }
 
-/// Restores a fixture with just these flags, and starts its member.
+/// Restores a fixture with only `flags`, and starts its member.
 pub async fn start_with(name: &str, flags: &str) -> Cluster {
     let mut cluster = Cluster::empty();
     let dir = cluster.directory().to_owned();

@@ -1,4 +1,4 @@
-//! Makes single gRPC calls over HTTP/2 without generated code, so that they can be malformed.
+//! Makes single gRPC calls over HTTP/2 without generated code, so that tests can send malformed calls.
 
 use std::io;
 
@@ -8,7 +8,7 @@ use http::{HeaderMap, Request};
 use prost::Message;
 use tokio::net::TcpStream;
 
-/// A call to make.
+/// A raw gRPC request.
 #[derive(Clone, Debug)]
 pub struct Call<'a> {
     /// The path, such as `/api.KV/Get`.
@@ -19,7 +19,7 @@ pub struct Call<'a> {
     pub body: Bytes,
 }
 
-/// The response.
+/// A raw gRPC response.
 #[derive(Clone, Debug)]
 pub struct Answer {
     /// The `grpc-status`; `None` when the stream ended without one.
@@ -70,7 +70,7 @@ pub async fn exchange(
     }
     let request = request.body(()).expect("the path and the headers are well formed");
     let (response, mut stream) = sender.ready().await?.send_request(request, false)?;
-    // A server may respond before it has read the body, and refuse the rest of it.
+    // A server may respond before it has read the body, and reset the stream, so a send error is not yet a failure.
     let sent = stream.send_data(call.body.clone(), true);
     let response = response.await?;
     sent?;

@@ -13,7 +13,7 @@ const VALUE_BYTES: usize = 64;
 /// The transactions in flight while the keys are written, and the keys in each.
 const WRITERS: u64 = 32;
 const BATCH: u64 = 32;
-/// The most tries of a write whose outcome was lost in an election.
+/// The maximum number of attempts of a write whose outcome was lost in an election.
 const MAX_REPEATS: usize = 10;
 /// The number of concurrent writers of [`overwrite`].
 const OVERWRITERS: u64 = 500;
@@ -28,7 +28,7 @@ pub fn value_of(i: u64) -> Vec<u8> {
     format!("{i:0VALUE_BYTES$}").into_bytes()
 }
 
-/// Writes `keys` keys, and returns the number of repeated transactions.
+/// Writes `keys` keys, and returns the number of retried transactions.
 pub async fn write_all(client: &Client, keys: u64) -> usize {
     let writer = |number: u64| {
         let client = client.clone();
@@ -47,7 +47,7 @@ pub async fn write_all(client: &Client, keys: u64) -> usize {
     repeated
 }
 
-/// Writes keys in one transaction until it is acknowledged. Returns the number of repetitions.
+/// Writes keys in one transaction, and retries until it is acknowledged. Returns the number of retries.
 async fn write_until_acknowledged(client: &Client, keys: Range<u64>) -> usize {
     let put = |i| {
         let key = key(i).into();
@@ -81,8 +81,7 @@ pub async fn delete_all(client: &Client) -> u64 {
     }
 }
 
-/// Overwrites keys for `time` under an ordinary load. Returns how long each write took since it was
-/// due, in ascending order.
+/// Overwrites keys for `time` at an ordinary rate. Returns the latency of each write, measured from its planned start, in ascending order.
 pub async fn overwrite(client: &Client, keys: u64, time: Duration) -> Vec<Duration> {
     let began = Instant::now();
     let writers = (0..OVERWRITERS).map(|writer| {

@@ -1,11 +1,11 @@
 //! Starts and calls real servers, for the process tests and the benchmark.
 //!
-//! | type                 | starts                                                   |
-//! |----------------------|----------------------------------------------------------|
-//! | [`cluster::Cluster`] | members with config files, which join by gossip          |
-//! | [`site::Site`]       | members with etcd's flags, managed as etcd's tools do it |
-//! | [`machine::Machine`] | single servers with any flags                            |
-//! | [`process::Process`] | any program                                              |
+//! | type                    | starts                                                   |
+//! |-------------------------|----------------------------------------------------------|
+//! | [`cluster::Cluster`]    | members with config files, which join by gossip          |
+//! | [`site::Site`] | members with etcd's flags, managed as etcd's tools do it |
+//! | [`machine::Machine`]    | single servers with any flags                            |
+//! | [`process::Process`]    | any program                                              |
 //!
 //! A function that two modules of `tests/smoke`, `tests/process` or `tests/long` need belongs here.
 //! Most functions panic on a failure.

@@ -14,7 +14,7 @@ use crate::cluster::READY_LIMIT;
 use crate::poll::{self, ensure};
 use crate::process::Process;
 
-/// A working directory that has the program under the name `etcd`.
+/// A working directory for servers. It has a link named `etcd` to the mökv executable.
 pub struct Machine(TempDir);
 
 impl Machine {
@@ -42,7 +42,7 @@ impl Machine {
     /// Starts a server with the flags of etcd.
     pub fn start(&self, name: &str, flags: &str) -> Process {
         let mut command = Command::new(self.path().join("etcd"));
-        // The settings of mökv are variables here.
+        // Settings that only mökv has are passed as environment variables, because etcd has no flags for them.
         let (variables, flags): (Vec<_>, Vec<_>) =
             flags.split_whitespace().partition(|word| word.starts_with("MOKV_"));
         command.args(flags).envs(variables.iter().filter_map(|word| word.split_once('=')));

@@ -14,7 +14,7 @@ pub fn resident_bytes(pid: u32) -> u64 {
     status_bytes(pid, "VmRSS:")
 }
 
-/// Returns a size in the status of a process.
+/// Returns the size in the `field` of `/proc/PID/status`, in bytes.
 pub fn status_bytes(pid: u32, field: &str) -> u64 {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("the process runs");
     let resident = status.lines().find_map(|line| line.strip_prefix(field));

@@ -1,6 +1,6 @@
 //! Starts clusters with a memory limit, writes to them, and checks the peaks of their resident memory.
 //!
-//! `MOKV_MEMORY_MIB` selects another limit than 192 MiB.
+//! The limit is 192 MiB, unless `MOKV_MEMORY_MIB` is set.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -17,10 +17,10 @@ use crate::keys::key;
 use crate::memory::status_bytes;
 
 const WRITERS: u64 = 8;
-/// The operations of one transaction.
+/// The number of operations in one transaction.
 pub const BATCH: u64 = 100;
 pub const KIB: u64 = 1 << 10;
-/// The time limit for a cluster to make room, and for a member to catch up.
+/// The time limit for a cluster to free memory, and for a member to catch up.
 pub const LIMIT: Duration = Duration::from_mins(2);
 
 pub fn limit_bytes() -> u64 {
@@ -82,7 +82,7 @@ pub async fn send(client: &Client, request: TxnRequest, may_fill: bool) -> bool 
             Err(Error::Other { code, .. }) if may_fill && code == "RESOURCE_EXHAUSTED" => {
                 return false;
             }
-            // On a busy machine the leader may change, and a snapshot may take long.
+            // Retry, because on a busy machine the leader may change, and a snapshot may take long.
             Err(error) => assert!(began.elapsed() < LIMIT, "{error}"),
         }
     }

@@ -1,8 +1,6 @@
 //! Reserves ports for servers on loopback, so that concurrent test runs do not collide.
 //!
-//! A process locks a block of ports by binding an abstract Unix socket with the block's name. Like
-//! a port, that name belongs to the network namespace and needs no privilege, and the kernel frees
-//! it when the process ends. `tests/tools/python/sandbox.py` locks its ports in the same way.
+//! A process locks a block of ports by binding an abstract Unix socket that is named after the block. Like a port, that name belongs to the network namespace and needs no privilege, and the kernel frees it when the process exits. `tests/tools/python/sandbox.py` locks its ports in the same way.
 
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
@@ -11,16 +9,15 @@ use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixListener};
 use std::sync::{Mutex, PoisonError};
 
-/// The ports are below those that Linux gives to outgoing connections (32768 and up), so that they
-/// are still free when a server restarts. `tests/interop/etcd/cluster` uses lower ones.
+/// The ports for tests. They are below Linux's ephemeral ports (32768 and up), so no outgoing connection takes one while its server restarts. `tests/interop/etcd/cluster` uses lower ports.
 const PORTS: Range<u16> = 16_000..32_700;
-/// The ports under one lock. A lock for each port would exceed the usual limit of open files.
+/// The number of ports under one lock. A lock for each port would exceed the usual limit on open files.
 const BLOCK: u16 = 100;
 
-/// The blocks of this process.
+/// The blocks of ports that this process has locked.
 struct Reserved {
     locks: Vec<UnixListener>,
-    /// The ports of the latest block that no caller has got.
+    /// The ports of the latest block that have not been handed out yet.
     unused: Range<u16>,
 }
 
@@ -38,7 +35,7 @@ pub fn free_ports(count: usize) -> Vec<u16> {
             reserved.unused = first..first + BLOCK;
         }
 
-        // A program that is no test may use some of them.
+        // Check each port, because a program other than a test may be using it.
         let ports = Vec::from_iter(reserved.unused.by_ref().take(count));
         if ports.iter().all(|port| is_free(*port)) {
             return ports;
@@ -46,7 +43,7 @@ pub fn free_ports(count: usize) -> Vec<u16> {
     }
 }
 
-/// Locks the lowest block that no process has. Returns the lock and the first port.
+/// Locks the lowest block that no process has locked. Returns the lock and the block's first port.
 fn lock_block() -> (UnixListener, u16) {
     for first in PORTS.step_by(BLOCK.into()) {
         let name = SocketAddr::from_abstract_name(format!("mokv-test-port-{first}"));

@@ -18,7 +18,7 @@ impl Process {
     /// Starts `command` with its standard output and error appended to the file `log`.
     pub fn spawn(command: &mut Command, log: &Path) -> io::Result<Process> {
         let output = OpenOptions::new().create(true).append(true).open(log)?;
-        // A server would warn of this variable of the tests.
+        // Only the tests use this variable. A server would warn about it as an unknown setting.
         command.env_remove("MOKV_BINARY");
         let child =
             command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output).spawn()?;

@@ -18,14 +18,14 @@ use crate::poll::{self, ensure};
 
 /// The number of keys below a prefix.
 pub const KEYS: usize = 8;
-/// The concurrent gets of a connection. The first executor may answer a smaller batch itself.
+/// The number of concurrent gets on a connection. The first executor may serve a smaller batch itself, without the workers.
 pub const BURST: usize = 64;
-/// The connections that send bursts to one member.
+/// The number of connections that send bursts to one member.
 pub const READERS: usize = 6;
-/// The time limit for a burst at a stopping member. A stranded call waits for the drain timeout of 10 s.
+/// The time limit for a burst at a stopping member. It is below the drain timeout of 10 s, for which a forgotten call would hang.
 const BURST_LIMIT: Duration = Duration::from_secs(8);
 
-/// Restarts three members in turn. Each gets SIGTERM while it serves gets, puts and a watch.
+/// Restarts three members one after another. Each gets SIGTERM while it serves gets, puts and a watch.
 pub async fn restart_under_load(restarts: usize) {
     let mut cluster = Cluster::empty().patient();
     cluster.settings = "shards: 8\n".into();
@@ -63,8 +63,7 @@ pub async fn restart_under_load(restarts: usize) {
     }
 }
 
-/// Sends bursts of gets with a put on one connection, and counts the successful calls. A [`Client`]
-/// would hide a stranded call by retrying it.
+/// Sends bursts of gets with a put on one raw connection, and counts the successful calls. A [`Client`] would hide a hanging call by retrying it.
 async fn call_until_closed(addr: String, served: Arc<AtomicUsize>) {
     let socket = TcpStream::connect(&addr).await.expect("the member listens");
     socket.set_nodelay(true).expect("the socket is open");
@@ -125,7 +124,7 @@ pub async fn set_all(client: &Client, keys: &[String], value: &str) {
     sets.join_all().await;
 }
 
-/// Waits until `calls` has counted `count` more.
+/// Waits until the counter `calls` has increased by `count`.
 pub async fn until_increased(calls: &AtomicUsize, count: usize) {
     let before = calls.load(Ordering::Relaxed);
     poll::until("calls are answered", READY_LIMIT, async || {

@@ -1,4 +1,4 @@
-//! Fills a cluster until it refuses values, and waits until it takes them again.
+//! Fills a cluster until it rejects puts, and waits until it accepts them again.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ const MAX_FAILURES: u32 = 8;
 /// The time limit for servers to use disk space that was freed.
 const RECOVERY_LIMIT: Duration = Duration::from_secs(30);
 
-/// Sets keys from `first` on until a value is refused for lack of `what`, and returns that key.
+/// Puts keys from the number `first` on until a put is rejected for lack of the resource `what`. Returns the number of that key.
 pub async fn fill(client: &Client, first: u64, what: &str) -> u64 {
     let mut key = first;
     let mut failures = 0;
@@ -23,7 +23,7 @@ pub async fn fill(client: &Client, first: u64, what: &str) -> u64 {
                 assert!(code == "RESOURCE_EXHAUSTED" && message.contains(what), "{message}");
                 return key;
             }
-            // On a busy machine the leader may change.
+            // Tolerate a few other errors, because on a busy machine the leader may change.
             Err(error) => {
                 failures += 1;
                 assert!(failures < MAX_FAILURES, "value {key}: {error}");

@@ -1,4 +1,4 @@
-//! Servers with etcd's flags on one machine, which a test manages as etcd's tools do.
+//! A cluster of servers that are started with etcd's flags on one machine, and that a test manages as etcd's tools do.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -15,7 +15,7 @@ use crate::poll::{self, ensure};
 use crate::ports::free_ports;
 use crate::process::Process;
 
-/// The name of each server is one letter. Its peer URL is a Unix socket.
+/// A cluster of servers with etcd's flags. Each server is named by one letter, and its peer URL is a Unix socket.
 pub struct Site {
     pub servers: BTreeMap<char, Process>,
     ports: Vec<u16>,
@@ -43,7 +43,7 @@ impl Site {
         site
     }
 
-    /// Makes an executable that of the next starts, and links it as `mokv` in the directory of the servers.
+    /// Makes later starts use `executable`, and links it as `mokv` in the servers' working directory.
     pub fn install(&self, executable: &OsStr) {
         let target = std::fs::canonicalize(executable).expect("it exists");
         for link in ["etcd", "mokv"].map(|name| self.machine.path().join(name)) {
@@ -52,7 +52,7 @@ impl Site {
         }
     }
 
-    /// Starts a server whose `--initial-cluster` has `members`. Kills its earlier process.
+    /// Starts the server `name`, with `members` in its `--initial-cluster`. Kills the server's previous process.
     pub fn start(&mut self, name: char, members: &str, flags: &str) {
         self.servers.remove(&name);
         let members =
@@ -85,23 +85,23 @@ impl Site {
         self.machine.path().join(format!("{name}.etcd"))
     }
 
-    /// Returns the folder that has the files of a server.
+    /// Returns the member directory of a server: the folder within its data directory that has mökv's files.
     pub fn home(&self, name: char) -> PathBuf {
         mokv::server::data_dir::home_of(&self.dir(name))
     }
 
-    /// Returns the name of a quarantine of a server.
+    /// Returns the name of a server's quarantine directory that begins with `prefix`.
     pub fn quarantine(&self, name: char, prefix: &str) -> Option<String> {
         let entries = self.home(name).read_dir().ok()?.flatten();
         entries.map(|it| it.file_name().display().to_string()).find(|it| it.starts_with(prefix))
     }
 
-    /// Writes what `etcdutl` has restored for the members `a`, `b` and `c`, with its old times.
+    /// Unpacks the directories that `etcdutl` has restored for the members `a`, `b` and `c`, with their original modification times.
     pub fn unpack_etcdutl(&self) {
         self.unpack("etcdutl");
     }
 
-    /// Does the same for a restore with a bump of a billion.
+    /// Like `unpack_etcdutl`, for a restore that has raised the revision by a billion.
     pub fn unpack_bumped(&self) {
         self.unpack("bumped");
     }
@@ -118,7 +118,7 @@ impl Site {
         cli::run(cli::command(line).current_dir(self.machine.path()), b"").await
     }
 
-    /// Returns the body of a call of the gateway.
+    /// Calls the JSON gateway of a server, and returns the response body.
     pub fn post(&self, name: char, path: &str, token: &str, body: &Value) -> String {
         let config = ureq::Agent::config_builder().proxy(None).http_status_as_error(false).build();
         let request = config.new_agent().post(format!("http://{}/v3/{path}", self.addr(name)));
@@ -154,7 +154,7 @@ impl Site {
         }
     }
 
-    /// Saves a snapshot as any client of etcd gets it.
+    /// Saves a snapshot in the format that any etcd client receives.
     pub fn save(&self, name: char, file: &str) {
         let blob = |line: &str| {
             let message: Value = line.parse().expect("it is JSON");
@@ -171,7 +171,7 @@ impl Site {
         serde_json::from_value(response["members"].take()).expect("it is a list")
     }
 
-    /// Returns the entry of a member in the list of the server `via`.
+    /// Returns the entry of the member `name` in the member list of the server `via`.
     pub fn member(&self, via: char, name: char) -> Value {
         self.members(via).into_iter().find(|it| it["peerURLs"][0] == url(name)).unwrap_or_default()
     }

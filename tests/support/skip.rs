@@ -16,7 +16,7 @@ use std::{env, thread};
 
 use rustix::process::{Resource, getrlimit};
 
-/// Locked memory for the rings of a few servers, which the kernel charges to their user.
+/// The locked memory that the io_uring rings of a few servers need. The kernel charges it to their user.
 const MIN_MEMLOCK_BYTES: u64 = 8 << 20;
 
 /// The result of probing the machine. The error names what is missing.
@@ -36,7 +36,7 @@ pub use unless;
 /// Reports the test of this thread as skipped.
 pub fn report(reason: &str) {
     let line = format!("{}: {reason}\n", thread::current().name().unwrap_or("a test"));
-    // The harness would capture `eprint!`.
+    // Write to stderr directly, because the test harness would capture `eprint!`.
     io::stderr().write_all(format!("SKIPPED {line}").as_bytes()).expect("stderr is writable");
     if let Some(path) = env::var_os("SKIPPED_TESTS") {
         let file = File::options().create(true).append(true).open(path);
@@ -67,7 +67,7 @@ pub fn mounts() -> Requirement {
     succeeds("user namespaces", "unshare --map-root-user --mount mount -t tmpfs tmpfs /tmp")
 }
 
-/// A small filesystem, in the mount namespace of a child. It requires [`mounts`].
+/// A small file system, mounted in the mount namespace of a child process. It requires [`mounts`].
 pub struct Volume(Child);
 
 impl Volume {
@@ -91,7 +91,7 @@ impl Volume {
 
 impl Drop for Volume {
     fn drop(&mut self) {
-        // This closes the child's input first.
+        // `wait` closes the child's stdin, which makes it exit and releases the mount.
         let _ = self.0.wait();
     }
 }

@@ -1,4 +1,4 @@
-//! Gives the members of a [`Cluster`] certificates, and its clients their CAs.
+//! Creates certificates for the members of a [`Cluster`], and TLS settings for its clients.
 
 use std::fs;
 use std::path::PathBuf;
@@ -11,7 +11,7 @@ use crate::cluster::Cluster;
 /// The DNS name of all members.
 pub const PEER_NAME: &str = "peer.mokv";
 
-/// The files of all members. They share one certificate.
+/// The TLS files of a cluster. All members share one certificate.
 pub struct Files {
     pub dir: PathBuf,
 }
@@ -47,7 +47,7 @@ impl Files {
         self.write("tls.key", &key);
     }
 
-    /// Returns the lines of a config file.
+    /// Returns the config file lines that make a member use these files.
     pub fn settings(&self) -> String {
         let file = |name: &str| self.dir.join(name).display().to_string();
         format!(

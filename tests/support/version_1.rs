@@ -1,12 +1,12 @@
-//! Makes certificates of X.509 version 1, which rcgen cannot.
+//! Creates X.509 version 1 certificates, which rcgen cannot do.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use rcgen::{KeyPair, SigningKey};
 
-/// The number of fields from the serial number to the key. Extensions are the next.
+/// The number of certificate fields from the serial number to the public key. The extensions follow them.
 pub const FIELDS: usize = 6;
 
-/// Signs the `count` fields that follow the version of a certificate. Returns the result in PEM.
+/// Builds a certificate from the `count` fields that follow the version field of `certificate`, and signs it. Returns it as PEM.
 pub fn sign(certificate: &rcgen::Certificate, count: usize, issuer: &KeyPair) -> String {
     let split = |der: &[u8]| {
         yasna::parse_der(der, |it| it.collect_sequence_of(|it| it.read_der())).expect("a sequence")

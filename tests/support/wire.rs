@@ -1,4 +1,4 @@
-//! Sends the messages of the client API to one member, without a client that chooses another.
+//! Sends messages of the client API to one specific member. The client crate is not used, because it would fail over to another member.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -44,7 +44,7 @@ pub struct GetResponse {
     pub revision: u64,
 }
 
-/// The value of a key and the revision of the write that made it.
+/// The listed keys, each with its value and the revision of the write that set it.
 pub type Items = BTreeMap<String, (Bytes, u64)>;
 
 /// Makes a call with one message and no extra headers.

@@ -1,15 +1,14 @@
 //! Runs writers that never write a key twice, and verifies the result.
 //!
-//! Every try writes a new key. The revision of a write counts all writes that the cluster has
-//! applied. So these conditions hold at the end, whatever crashed in between:
+//! Every attempt writes a new key, and each applied write increments the revision by one. So these conditions hold at the end, whatever crashed in between:
 //!
 //! - Each acknowledged key is listed with its value and the revision of its acknowledgement: no
 //!   acknowledged write is lost, and none was applied again later.
-//! - No key is listed whose write was refused.
+//! - No key is listed whose write was rejected.
 //! - The outcome of every other listed key was unknown.
 //! - The revisions of the listed keys are exactly 1 to n, and every member reports the revision n.
 //!   If any write had been applied twice, its first revision would be missing.
-//! - All members list the same.
+//! - All members list the same keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -36,13 +35,13 @@ pub struct Ledger {
     acked: BTreeMap<String, u64>,
     /// Writes that may or may not have happened.
     unknown: BTreeSet<String>,
-    /// Writes that did not happen.
+    /// Writes that were rejected, and so certainly had no effect.
     refused: BTreeSet<String>,
-    /// The number of revisions that the test made without writers.
+    /// The number of revisions that the test has created by other means than the writers.
     pub other_revisions: u64,
     /// Errors that no write should return.
     faults: Vec<String>,
-    /// A moment, and the time of the first acknowledgement of a write that began after it.
+    /// A start time, and the time at which the first write that began after it was acknowledged.
     resumed: Option<(Instant, Option<Instant>)>,
 }
 
@@ -55,8 +54,7 @@ pub struct Writers {
 }
 
 impl Writers {
-    /// Starts `count` writers, each with one write in flight. Each call on a cluster needs a
-    /// different `label`, because no key may be written twice.
+    /// Starts `count` writers, each with one write in flight. Every call of this function for the same cluster needs a different `label`, because no key may be written twice.
     pub fn start(
         ledger: &Arc<Mutex<Ledger>>,
         client: &Client,
@@ -130,10 +128,9 @@ pub fn value_of(key: &str) -> Bytes {
     Bytes::from(format!("the value of {key}"))
 }
 
-/// Compares the data of every running member with the ledger. No writer may run.
+/// Compares the data of every running member with the ledger. All writers must have stopped.
 pub async fn verify(ledger: &Mutex<Ledger>, cluster: &Cluster) {
-    // The lock cannot be held while the check waits, so the ledger is taken out. No writer needs
-    // it.
+    // Take the ledger out of its mutex, which cannot be held across the awaits below. No writer is running, so none needs it.
     let held = std::mem::take(&mut *ledger.lock().expect("nobody panics with the ledger"));
     held.verify(cluster).await;
     let acked = held.acked.len();
@@ -171,14 +168,14 @@ impl Ledger {
         self.acked.keys().next().expect("some write was acknowledged").clone()
     }
 
-    /// Returns the number of writes that were refused or whose outcome is unknown.
+    /// Returns the number of writes that were rejected or whose outcome is unknown.
     pub fn failures(&self) -> usize {
         self.refused.len() + self.unknown.len()
     }
 
     async fn verify(&self, cluster: &Cluster) {
         assert!(self.faults.is_empty(), "writes ended in other ways: {:?}", self.faults);
-        // A write whose outcome is unknown may still be applied while the first member lists.
+        // Poll, because a write with an unknown outcome may still be applied between the lists of two members.
         let items = poll::until("all members list the same", PROGRESS_LIMIT, async || {
             let mut lists = Vec::new();
             for number in cluster.running() {

@@ -1,4 +1,4 @@
-//! Reads the sources as text after rustfmt: a function ends at the brace that has its indentation.
+//! Reads the project's Rust sources as text, for the tidy checks. It relies on rustfmt's layout: a function ends at the first closing brace with the function's indentation.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,7 +13,7 @@ pub(crate) struct Source {
     /// The path from the root of the checkout, with forward slashes.
     pub(crate) path: String,
     pub(crate) text: String,
-    /// Whether it is compiled for tests only.
+    /// Set if the file is compiled only for tests.
     pub(crate) is_test: bool,
 }
 
@@ -54,7 +54,7 @@ impl Source {
         (1..).zip(self.text.lines())
     }
 
-    /// Returns the numbered lines up to the tests, without comments.
+    /// Returns the numbered lines before the file's tests, without comments.
     pub(crate) fn code_lines(&self) -> impl Iterator<Item = (usize, &str)> {
         let end = if self.is_test { 0 } else { first_test_line(&self.text) };
         self.lines().take(end).map(|(number, line)| (number, without_comment(line)))
@@ -107,7 +107,7 @@ pub(crate) fn in_crate(path: &str) -> String {
     format!("crate{}", path.split_once("src").expect("a crate has its code in `src`").1)
 }
 
-/// Adds the files at or below `path`, without those that tools have generated.
+/// Adds the files at or below `path` to `found`, except generated ones.
 pub(crate) fn collect_files(path: &Path, found: &mut Vec<PathBuf>) {
     if path.is_file() {
         found.push(path.to_owned());
@@ -151,8 +151,7 @@ pub(crate) fn names(line: &str, name: &str) -> bool {
     })
 }
 
-/// Returns the modules that follow `start`, the name of the crate, each with its line number. For a
-/// group in braces, returns each member.
+/// Returns the modules that paths beginning with `start`, the name of the crate, refer to, each with its line number. For a group in braces, returns each member.
 pub(crate) fn modules_named<'a>(
     start: &'a str,
     code: &'a str,
@@ -168,7 +167,7 @@ pub(crate) fn modules_named<'a>(
     })
 }
 
-/// Returns the first words of the members of `a, b::c, d::{e, f}}`.
+/// Returns the first path segment of each member of an import group, such as `a`, `b` and `d` for `a, b::c, d::{e, f}}`.
 fn group_members(group: &str) -> Vec<&str> {
     let mut members = Vec::new();
     let mut depth = 0;

@@ -1,5 +1,4 @@
-//! Measures `mokv archive run` into a directory: its lag and memory under load, an outage of the
-//! directory, and the speed of a restore.
+//! Measures `mokv archive run` with a local directory as the archive: its lag and memory under load, an outage of the directory, and the speed of a restore.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -32,16 +31,16 @@ const REPLAY: &str = "archive-replay";
 const PUTS_PER_SECOND: f64 = 10_000.0;
 /// The size of the values that make up the data. They are random, so they do not compress.
 const VALUE_BYTES: usize = 1000;
-/// The least length of a load, and the length of the outage, in measurements.
+/// The minimum duration of a load, and the duration of the outage, as multiples of `--seconds`.
 const LOAD: u32 = 30;
 const DOWN: u32 = 300;
-/// The longest wait for a base, or for an archiver to catch up.
+/// The longest wait for a base backup, or for an archiver to catch up.
 const LIMIT: Duration = Duration::from_mins(10);
-/// The least that `mokv archive run` takes.
+/// The shortest retention that `mokv archive run` accepts.
 const MIN_RETENTION: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// An archiver, whose directory lies behind a link that an outage removes.
+/// A running archiver. It reaches its directory through a symlink, which the benchmark removes to cause an outage.
 struct Archiver {
     process: Process,
     metrics: String,
@@ -49,7 +48,7 @@ struct Archiver {
 }
 
 impl Archiver {
-    /// Starts an archiver, and waits until it is current.
+    /// Starts an archiver, and waits until it has caught up.
     fn start(store: &Store, endpoints: &str, retention: Duration) -> Result<Archiver> {
         store::empty_directory(&store.data.join("volume"))?;
         symlink("volume", store.data.join("mount"))?;
@@ -82,7 +81,7 @@ impl Archiver {
         Ok(values.and_then(|it| it.try_into().ok()).ok_or("a metric is missing")?)
     }
 
-    /// Waits until the present revision can be restored, and returns it.
+    /// Waits until the store's current revision is archived, and returns that revision.
     fn catch_up(&self, store: &Store) -> Result<i64> {
         let leader = Endpoint::plain(&store.leader);
         let (revision, _) = load::block_on(Duration::ZERO, keys::revisions(&leader, 0))?;
@@ -97,13 +96,14 @@ impl Archiver {
         Err(format!("the archiver does not catch up:\n{}", self.process.output()).into())
     }
 
-    /// Puts for at least `duration`, and until `bases` more are stored. Returns the figures of `HEADER`.
+    /// Makes puts for at least `duration`, and until `bases` more base backups are stored. Returns the figures of `HEADER`.
     fn measure(&self, store: &Store, duration: Duration, bases: f64) -> Result<[f64; 7]> {
         let endpoints = store.endpoints()?;
         let [bases_before] = self.read(["bases_total"])?;
         let cpu = || Result::Ok([store.cpu()?, store::cpu_of(self.process.id())?]);
         let before = cpu()?;
         let began = Instant::now();
+
         let mut most_lag = 0.0_f64;
         let end = async {
             loop {
@@ -117,6 +117,7 @@ impl Archiver {
         };
         let puts = Load::new(Workload::Put, 24, 1).open_loop(&endpoints, PUTS_PER_SECOND, end);
         let mut latencies = load::block_on(duration + LIMIT, puts)?;
+
         let after = cpu()?;
         let elapsed = began.elapsed();
         let [members, own] =
@@ -148,19 +149,21 @@ fn run(bench: &mut Bench<'_>, rows: &[String]) -> Result<()> {
         let length = LOAD * bench.duration;
         let count = if row == LARGE { 10 * count } else { count };
         fill(&store, count)?;
-        // A base is due after half of the retention, so each load includes one.
+
+        // A base backup is due after half of the retention, so each load includes one.
         let archiver = Archiver::start(
             &store,
             &store.members.join(","),
             if row == OUTAGE { LIMIT * 100 } else { length.max(MIN_RETENTION) },
         )?;
+
         let mut add = |title: String, figures: [f64; 7]| {
             bench.report.record(row, &title, &Vec::from_iter(FIGURES.into_iter().zip(figures)));
             lines.push([vec![title], figures.map(number).into()].concat());
         };
         let size = format!("{} MB", number((count * VALUE_BYTES) as f64 / 1e6));
         if row == OUTAGE {
-            // The members keep ten minutes of history, so their memory grows in both rows.
+            // Measure with the directory up too, as a control: the members keep ten minutes of history, so their memory grows in both cases.
             add(format!("{size}, up"), archiver.measure(&store, DOWN * bench.duration, 0.0)?);
             fs::remove_file(&archiver.link)?;
             add(format!("{size}, down"), archiver.measure(&store, DOWN * bench.duration, 0.0)?);
@@ -168,6 +171,7 @@ fn run(bench: &mut Bench<'_>, rows: &[String]) -> Result<()> {
         } else {
             add(size, archiver.measure(&store, length, 1.0)?);
         }
+
         let began = Instant::now();
         archiver.catch_up(&store)?;
         bench.report.record(row, MOKV, &[("catch_up_s", began.elapsed().as_secs_f64())]);
@@ -175,9 +179,11 @@ fn run(bench: &mut Bench<'_>, rows: &[String]) -> Result<()> {
         if archiver.read(["holes_total"])? != [0.0] {
             return Err(format!("{row}: the archive has a hole").into());
         }
+
         drop(archiver);
         fs::remove_dir_all(store.data.join("volume"))?;
     }
+
     if !lines.is_empty() {
         bench.report.table("One archiver, while a directory is up or down:", HEADER, &lines);
     }
@@ -187,7 +193,7 @@ fn run(bench: &mut Bench<'_>, rows: &[String]) -> Result<()> {
     Ok(())
 }
 
-/// Writes `count` keys with random values, apart from those of the load.
+/// Writes `count` keys with random values, distinct from the keys of the load.
 fn fill(store: &Store, count: usize) -> Result<()> {
     let mut keys = 0..count;
     let mut prng = Prng::new(1);
@@ -200,7 +206,7 @@ fn fill(store: &Store, count: usize) -> Result<()> {
     store.settle()
 }
 
-/// Archives at least `count` puts, and restores a quarter, half and all of them from the empty base.
+/// Archives at least `count` puts. Then restores a quarter, half and all of them, starting from the first, empty base backup.
 fn replay(bench: &mut Bench<'_>, count: usize) -> Result<()> {
     let store = bench.start(MOKV, &[], false)?;
     let rate = 4.0 * PUTS_PER_SECOND;
@@ -213,13 +219,17 @@ fn replay(bench: &mut Bench<'_>, count: usize) -> Result<()> {
     };
     load::block_on(length, Load::new(Workload::Put, 24, 1).open_loop(&endpoints, rate, end))?;
     let last = archiver.catch_up(&store)?;
+
     let archive = archiver.link.join("archive");
     let data = store.data.clone();
     let restored = store.data.join("restored");
     drop((archiver, store));
+
+    // Keep only the first base backup, so that each restore has to replay the log.
     let mut bases = Vec::from_iter(fs::read_dir(archive.join("timeline-1/base"))?.flatten());
     bases.sort_by_key(fs::DirEntry::file_name);
     bases[1..].iter().try_for_each(|base| fs::remove_file(base.path()))?;
+
     let mut lines = Vec::new();
     for revision in [last / 4, last / 2, last] {
         let name = format!("{revision} revisions");

@@ -1,14 +1,11 @@
-//! Measures calls on the disks and distances of a cloud, beside the least time that they can take.
+//! Measures calls with the disk and network latencies of a cloud, and compares them with their theoretical minimum.
 //!
 //! Each member has a [`Disk`] of its own, and its peers reach it through a [`Link`]. Clients reach
 //! all members without delay. Arrays of three are in the order of [`ROLES`].
 //!
-//! Each round has new servers with 10,000 keys on a journaled ext4, and both stores start with etcd's flags. In
-//! `cloud-zones`, a flush takes 4 ms, give or take a quarter, and the members have round trips of 2 ms. [`ROWS`] says
-//! how the other rows differ. In `cloud-spikes`, each disk stalls for 60 ms, 3% of the time.
+//! Each round has new servers with 10,000 keys on a journaled ext4, and both stores start with etcd's flags. In `cloud-zones`, a flush takes 4 ms ± 25%, and the round trip between members is 2 ms. [`ROWS`] shows how the other rows differ. In `cloud-spikes`, each disk stalls for 60 ms at a time, 3% of the time.
 //!
-//! Calls at a given rate begin at random times, whether or not earlier ones were answered. Their latency leaves out
-//! up to 2 ms by which the generator's timer is late. The output marks a row in which the leader changed.
+//! Calls at a given rate start at random times, without waiting for earlier responses. Their latency excludes up to 2 ms by which the generator's timer is late. The output marks a row in which the leader changed.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -34,7 +31,7 @@ const LEADER: usize = 0;
 const KEYS: usize = 10_000;
 const CLIENTS: usize = 48;
 const LARGE_KIB: [usize; 2] = [100, 1000];
-/// The calls of each size and kind, after one that warms the connection.
+/// The number of measured calls of each size and kind. One more call warms up the connection first.
 const LARGE_CALLS: usize = 7;
 
 const FLUSH: Duration = Duration::from_millis(4);
@@ -63,7 +60,7 @@ const ROWS: [Row; 13] = [
     Row { name: "cloud-far-follower", situation: FAR_FOLLOWER, traffic: LIGHT, length: 4 },
     Row { name: "cloud-slow-follower", situation: SLOW_FOLLOWER, traffic: LIGHT, length: 4 },
     Row { name: "cloud-slow-leader", situation: SLOW_LEADER, traffic: LIGHT, length: 4 },
-    // A disk stalls only every two seconds.
+    // A disk stalls only about every two seconds, so this row needs a longer measurement.
     Row { name: "cloud-spikes", situation: SPIKES, traffic: LIGHT, length: 16 },
     Row { name: "cloud-get-48", situation: REGIONS, traffic: Traffic::Closed(Get), length: 2 },
     Row { name: "cloud-put-48", situation: REGIONS, traffic: Traffic::Closed(Put), length: 2 },
@@ -92,7 +89,7 @@ struct Row {
     length: u32,
 }
 
-/// The disks and the distances of three members. The default has no delays.
+/// The disk and network delays of three members. The default has no delays.
 #[derive(Default)]
 pub(super) struct Situation {
     pub(super) flushes: [Duration; 3],
@@ -104,20 +101,20 @@ pub(super) struct Situation {
     pub(super) link_byte: Duration,
 }
 
-/// The calls that the members share evenly.
+/// The load of a row, which is spread evenly over the members.
 #[derive(Clone, Copy, PartialEq)]
 enum Traffic {
-    /// Calls at random times, with the calls a second of each kind.
+    /// An open loop: calls start at random times, with this rate per second for each kind.
     Open(&'static [(Workload, f64)]),
-    /// One call in flight for each of [`CLIENTS`].
+    /// A closed loop: one call in flight for each of [`CLIENTS`].
     Closed(Workload),
-    /// Puts and gets of [`LARGE_KIB`] at the leader, one at a time. Only this client may be [`FAR`] away.
+    /// Puts and gets of [`LARGE_KIB`] at the leader, one at a time. With `is_far`, the client is [`FAR`] away from the leader.
     Large { is_far: bool },
 }
 
-/// Three members, with their devices in the order of the servers.
+/// Three members, with their slow disks and delay proxies in the order of the servers.
 pub(super) struct Cluster {
-    /// The servers are dropped before their disks.
+    /// Declared first, so that the servers are dropped before their disks.
     pub(super) store: Store,
     disks: Vec<Disk>,
     links: Vec<Link>,
@@ -143,7 +140,7 @@ fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
 
 /// Measures one round of a row.
 fn measure(bench: &mut Bench<'_>, cluster: &mut Cluster, row: &Row) -> Result<()> {
-    // The last row may have left a backlog, or another leader.
+    // Let the cluster recover without delays, because the previous row may have left a backlog or another leader.
     cluster.arrange(&Situation::default())?;
     cluster.store.resume()?;
     cluster.arrange(&row.situation)?;
@@ -232,7 +229,7 @@ impl Situation {
         if from == to { Duration::ZERO } else { self.distances[from].max(self.distances[to]) }
     }
 
-    /// Returns the latency of a call that waits only for the fastest majority.
+    /// Returns the theoretical minimum latency of a call at `role`: that of waiting only for the fastest majority.
     fn limit(&self, workload: Workload, role: usize) -> Duration {
         let majority = |flushes: f64| {
             let mut times = [0, 1, 2]
@@ -242,12 +239,12 @@ impl Situation {
         };
 
         if workload.writes() {
-            // A busy disk must first finish the flush before, which is half done on average.
+            // A busy disk must first finish the previous flush, which is half done on average.
             self.round_trip(role, LEADER) + majority(1.5)
         } else if role == LEADER {
             majority(0.0)
         } else {
-            // The follower and the leader are a majority.
+            // The follower and the leader form a majority, so one round trip suffices.
             self.round_trip(role, LEADER)
         }
     }

@@ -1,7 +1,6 @@
-//! Counts the round trips that the bulk commands make in sequence, over a link to a single member.
+//! Counts the sequential round trips that the bulk commands make, over a delayed link to a single member.
 //!
-//! The link has a round trip of 30 ms, and counts the longest chain of crossings. So calls that are in flight together
-//! count once, and TCP's handshake does not count. `trips-dev` counts the large writes to the disk instead, with strace.
+//! The link has a round trip of 30 ms, and counts the longest chain of dependent messages. So calls that are in flight together count once, and TCP's handshake does not count. The row `trips-dev` counts large disk writes instead, with strace.
 
 use std::fs;
 use std::num::NonZeroUsize;
@@ -26,7 +25,7 @@ pub(super) const PART: Part =
 /// Prepares the member and the files of a row, and returns the arguments of its command.
 type Prepare = fn(&Scene<'_>) -> Result<String>;
 
-/// The last row turns access control on.
+/// The rows. `trips-auth-apply` must be the last, because it enables access control.
 const ROWS: [(&str, Prepare); 9] = [
     (DISK_ROW, |_| Ok("dev -- true".into())),
     ("trips-import", |scene| scene.import(false)),
@@ -43,7 +42,7 @@ const DISK_ROW: &str = "trips-dev";
 const LARGE_WRITE_BYTES: usize = 64 << 10;
 
 const DEFAULT_KEYS: usize = 30_000;
-/// The rows with leases have this many times fewer keys, each with a lease of its own.
+/// The rows with leases have this many times fewer keys, each with its own lease.
 const KEYS_PER_LEASE: usize = 30;
 const USERS: usize = 20;
 
@@ -97,7 +96,7 @@ fn trips(mut command: Command, addr: &str) -> Result<u64> {
     Ok(trips.count())
 }
 
-/// Counts the large writes of a command and its children, which make them one at a time.
+/// Counts the large disk writes of a command and its child processes. They are sequential, like round trips.
 fn disk_writes(command: &Command, dir: &Path) -> Result<u64> {
     let mut strace = Command::new("strace");
     strace.args(["-f", "--seccomp-bpf", "-o", "writes", "-e", "trace=write,pwrite64,pwritev"]);
@@ -138,7 +137,7 @@ impl Scene<'_> {
         keys::put_all(self.addr, (0..self.count(has_leases)).map(put))
     }
 
-    /// Deletes all keys, and returns that revision.
+    /// Deletes all keys, and returns the revision of the delete.
     fn clear(&self) -> Result<i64> {
         let all = DeleteRangeRequest { key: "\0".into(), range_end: "\0".into(), prev_kv: false };
         let answer = store::call(self.addr, "/etcdserverpb.KV/DeleteRange", &all.encode_to_vec())?;

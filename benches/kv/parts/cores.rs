@@ -1,7 +1,6 @@
 //! Measures the throughput of one executor and of two, with all connections at the leader.
 //!
-//! Each executor's thread is capped, so that the load generator has room beside two of them. That
-//! needs root, and version 1 of control groups.
+//! The CPU time of each executor's thread is capped, so that the load generator has enough CPU next to two of them. That needs root, and cgroups v1.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -20,13 +19,13 @@ pub(super) const PART: Part = Part { name: "cores", rows: || vec!["cores".into()
 const SIDES: [(&str, usize); 2] = [("--shards=1", 1), ("--shards=2", 2)];
 const CONNECTIONS: usize = 24;
 const CALLS: usize = 40;
-/// The CPU time of a capped thread in each period, in µs.
+/// The cgroup settings that cap a thread: 8 ms of CPU time in each period of 20 ms.
 const QUOTA_US: [(&str, &str); 2] = [("cpu.cfs_period_us", "20000"), ("cpu.cfs_quota_us", "8000")];
 const CPU_GROUPS: &str = "/sys/fs/cgroup/cpu";
-/// The keys that are written independently, so that capped executors always have events to send.
+/// The number of keys that are written concurrently, so that the capped executors always have events to send.
 const WATCHED_KEYS: usize = 4;
 
-/// A control group that caps one thread. It can be removed once that has ended.
+/// A cgroup that caps one thread's CPU time. It can be removed only after the thread has exited.
 struct Cap(PathBuf);
 
 fn run(bench: &mut Bench<'_>, _: &[String]) -> Result<()> {
@@ -39,12 +38,14 @@ fn run(bench: &mut Bench<'_>, _: &[String]) -> Result<()> {
             auth::add_users(&leader).await?;
             auth::enable(std::slice::from_mut(&mut leader)).await
         })?;
+
         for number in 0..executors {
             caps.push(Cap::new(&store.leader_executor(number)?)?);
         }
         let rates = load::block_on(bench.duration, rates(&leader, bench.duration))?;
         bench.report.record(PART.name, side, &Vec::from_iter(rows.into_iter().zip(rates)));
     }
+
     let line = |row: &str| {
         let rates = SIDES.map(|(side, _)| bench.report.median(PART.name, side, row));
         let ratio = rates[1] / rates[0];
@@ -56,7 +57,7 @@ fn run(bench: &mut Bench<'_>, _: &[String]) -> Result<()> {
     Ok(())
 }
 
-/// Returns the gets and the delivered events a second.
+/// Returns the gets per second and the delivered events per second.
 async fn rates(leader: &Endpoint, duration: Duration) -> Result<[f64; 2]> {
     let load = Load::new(Workload::Get, CONNECTIONS, CALLS);
     let connections = load.connect(std::slice::from_ref(leader)).await?;
@@ -97,7 +98,7 @@ impl Cap {
 
 impl Drop for Cap {
     fn drop(&mut self) {
-        // An empty group that stays does no harm.
+        // Ignore a failure, because a leftover empty cgroup does no harm.
         let _ = fs::remove_dir(&self.0);
     }
 }

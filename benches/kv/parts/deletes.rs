@@ -1,7 +1,6 @@
-//! Measures the CPU time of deletes, and of the compactions that drop them.
+//! Measures the CPU time of deletes, and of the compactions that free the deleted keys.
 //!
-//! Keys have 100 bytes, in a hundred folders. In the rows with `own`, the leader compacts by itself, and so the
-//! members keep a summary of the deletes for resumed watches. etcd has no such rows.
+//! Keys have 100 bytes, and are spread over a hundred folders. In the rows ending in `own`, the leader compacts automatically, which makes the members keep a summary of the deletes for resumed watches. etcd has no such rows.
 
 use std::time::Duration;
 
@@ -32,9 +31,9 @@ const LIMIT: Duration = Duration::from_mins(5);
 #[derive(Clone, Copy)]
 struct Row {
     name: &'static str,
-    /// A call deletes a folder, and not a key.
+    /// If set, each call deletes a whole folder instead of one key.
     is_by_folder: bool,
-    /// Otherwise a client compacts at the end.
+    /// If set, the leader compacts automatically. Otherwise a client compacts at the end.
     is_compacted_by_leader: bool,
 }
 
@@ -60,7 +59,7 @@ fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
     Ok(())
 }
 
-/// Returns the CPU time in which the servers delete `count` keys, and compact.
+/// Returns the CPU time that the servers need to delete `count` keys and compact them.
 fn measure(store: &Store, row: Row, count: usize) -> Result<Duration> {
     let puts = (0..count).map(|at| PutRequest { key: key(at).into(), ..keys::put(at) });
     keys::put_all(&store.leader, puts)?;

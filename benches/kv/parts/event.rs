@@ -1,4 +1,4 @@
-//! Measures the time from the sending of a put to the leader until one watcher has its event.
+//! Measures watch latency: the time from sending a put to the leader until one watcher receives its event.
 
 use super::{Bench, Part};
 use crate::Result;
@@ -15,6 +15,7 @@ const ROWS: [(&str, &str); 2] = [("event-leader", "the leader"), ("event-followe
 fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
     let rows = || ROWS.iter().enumerate().filter(|(_, row)| names.iter().any(|it| it == row.0));
     let duration = bench.duration / 2;
+
     bench.alternate(
         &bench.measured(),
         |_, _| Ok(()),
@@ -36,6 +37,7 @@ fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
             Ok(())
         },
     )?;
+
     let line = |(_, (row, member)): (usize, &(&str, &str))| {
         let delay = bench.medians(row, "p50_ms");
         let ratios = [delay[0] / delay[1], delay[0] / delay[2]];

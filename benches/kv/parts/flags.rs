@@ -1,4 +1,4 @@
-//! Compares the CPU time of a binary under two values of a flag, under load and at everyday rates.
+//! Compares the CPU time of one executable under two values of a flag, both saturated and at moderate rates.
 
 use super::{Bench, ETCD, Part};
 use crate::Result;
@@ -24,7 +24,7 @@ const SHARDS: Comparison = Comparison {
     legend: "four / one",
 };
 
-/// The rows. Those that leave less work behind come first.
+/// The loads to measure. Those that cause less background work come first, so that they disturb later ones less.
 const ROWS: [Row; 7] = [
     Row::at(Get, 1000),
     Row::closed(Get, 51, 1),
@@ -35,7 +35,7 @@ const ROWS: [Row; 7] = [
     Row::closed(Put, 24, 40),
 ];
 
-/// Two ways to start the servers, which both run [`ROWS`].
+/// Two ways to start the servers, each of which is measured with all [`ROWS`].
 struct Comparison {
     /// The start of the name of each row.
     prefix: &'static str,
@@ -47,7 +47,7 @@ struct Comparison {
 #[derive(Clone, Copy)]
 struct Row {
     load: Load,
-    /// The calls a second, or `None` for a closed loop.
+    /// The calls per second, or `None` for a closed loop.
     rate: Option<u32>,
 }
 
@@ -60,7 +60,7 @@ impl Row {
         Row { load: Load::new(workload, connections, calls), rate: None }
     }
 
-    /// Returns the end of the name that selects the row, and its title.
+    /// Returns the suffix of the name that selects the row, and the row's title.
     fn names(self) -> (String, String) {
         let call = if self.load.workload == Put { "put" } else { "get" };
         let load = self.load;

@@ -1,7 +1,6 @@
 //! Measures puts and gets of etcd's API with ghz, a stock load generator on grpc-go.
 //!
-//! ghz takes one address, so all its connections go to the leader. It reads encoded requests from a
-//! file, which have the keys and values of the other parts. Its templates would cost CPU time for each call.
+//! ghz takes one address, so all its connections go to the leader. It reads encoded requests from a file, with the same keys and values as in the other benchmarks. Its request templates are not used, because they cost CPU time for each call.
 //!
 //! The servers' CPU time includes their idle time while ghz starts and writes its report.
 
@@ -23,10 +22,10 @@ use crate::store::Store;
 
 pub(super) const PART: Part = Part { name: "ghz", rows: || LOADS.map(name).into(), run };
 
-/// The shapes are those of `make ghz` and of the part `table`. Gets leave less work behind, and come first.
+/// The same load shapes as in `make ghz` and in the benchmark `table`. Gets come first, because they cause less background work.
 const LOADS: [Load; 4] =
     [Load::new(Get, 5, 10), Load::new(Get, 24, 40), Load::new(Put, 5, 10), Load::new(Put, 24, 40)];
-/// A measurement takes this many times the usual duration, so that the start of ghz matters little.
+/// A measurement takes this many times the usual duration, so that ghz's start-up time matters little.
 const LENGTH: u32 = 3;
 
 /// The result of one run of ghz, in which all calls succeeded.
@@ -85,7 +84,7 @@ fn measure(load: Load, store: &Store, duration: Duration) -> Result<[(&'static s
     fs::write(&requests, random_requests(load))?;
     ghz(load, &leader.addr, &requests, duration / WARM_UP_DIVISOR)?;
 
-    // The keys of the warm-up would be in the caches.
+    // Choose new keys, because those of the warm-up are now in the CPU caches.
     fs::write(&requests, random_requests(load))?;
     let revision_before = revision()?;
     let cpu_before = store.cpu()?;
@@ -96,7 +95,7 @@ fn measure(load: Load, store: &Store, duration: Duration) -> Result<[(&'static s
     Ok([("per_second", per_second), ("p99_ms", p99_ms), ("cpu_us", cpu_us)])
 }
 
-/// Returns requests for uniformly chosen keys, each after its length. ghz sends them in a cycle.
+/// Returns length-delimited requests for uniformly chosen keys. ghz cycles through them.
 fn random_requests(load: Load) -> Vec<u8> {
     let mut prng = load::fresh_prng();
     let mut message = Vec::new();
@@ -109,12 +108,12 @@ fn random_requests(load: Load) -> Vec<u8> {
     requests
 }
 
-/// Runs the program in `GHZ`, which `make bench` sets, or else the installed one.
+/// Runs ghz: the executable in `$GHZ`, which `make bench` sets, or else the one in `PATH`.
 fn ghz(load: Load, addr: &str, requests: &Path, duration: Duration) -> Result<Summary> {
     let program = env::var_os("GHZ").unwrap_or_else(|| "ghz".into());
     let output = Command::new(&program)
         .args(["--insecure", "--format=json", "--disable-template-data"])
-        // etcd has no reflection.
+        // Pass the proto file, because etcd has no gRPC reflection.
         .args(["--proto=etcd/rpc.proto", "--import-paths"])
         .arg(root().join("proto"))
         .args(["--call", &load.workload.path()[1..], "--binary-file"])
@@ -122,10 +121,11 @@ fn ghz(load: Load, addr: &str, requests: &Path, duration: Duration) -> Result<Su
         .arg(format!("--connections={}", load.connections))
         .arg(format!("--concurrency={}", load.connections * load.calls))
         .arg(format!("--duration={}ms", duration.as_millis()))
-        // By default, ghz cancels the last calls.
+        // Wait for the last calls, which ghz would cancel by default.
         .args(["--duration-stop=wait", addr])
         .output()
         .map_err(|error| format!("cannot run {}: {error}", program.display()))?;
+
     if !output.status.success() {
         return Err(
             format!("ghz failed: {}", String::from_utf8_lossy(&output.stderr).trim()).into()

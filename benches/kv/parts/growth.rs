@@ -1,10 +1,8 @@
-//! Measures the costs that must not grow faster than the keys: the pages of a list beside writes, and recovery.
+//! Measures two costs that must grow at most linearly with the number of keys: paginated lists during writes, and recovery.
 //!
-//! The keys have a long common prefix, and arrive in random order. Nothing compacts them, so they are still history.
+//! The keys have a long common prefix, and are written in random order. Nothing compacts them, so they all remain in the history.
 //!
-//! Each round restarts a follower after `kill -9`, and replaces one by an empty member under 500 puts a second. Both
-//! end when the member answers a linearizable get, and their CPU time is that member's. The round then reads the pages.
-//! Valkey restarts as a single server from a snapshot without a log, which is its fastest start.
+//! Each round restarts a follower after `kill -9`, and replaces a follower by an empty member under 500 puts per second. Both measurements end when the member serves a linearizable get, and count only that member's CPU time. The round then reads the pages. Valkey restarts as a single server from a snapshot without a log, which is its fastest start.
 //!
 //! `growth-10m` needs 6 GB of memory for each build of mökv.
 
@@ -29,7 +27,7 @@ pub(super) const PART: Part =
     Part { name: "growth", rows: || SIZES.map(|(row, _)| row.to_owned()).into(), run };
 
 const SIZES: [(&str, usize); 2] = [("growth-1m", 1_000_000), ("growth-10m", 10_000_000)];
-/// Three members of etcd would need over 20 GB for ten million keys.
+/// etcd is skipped above this size, because three members would need over 20 GB for ten million keys.
 const MAX_ETCD_KEYS: usize = 2_000_000;
 const VALKEY: &str = "Valkey";
 
@@ -38,7 +36,7 @@ const PAGE_KEYS: usize = 500;
 const LATER_KEYS: usize = 40_000;
 const LATER_PAGES: usize = 30;
 const LIST_LIMIT: Duration = Duration::from_mins(2);
-/// A snapshot of ten million keys outlasts several waits for idle servers.
+/// The number of times to wait for idle servers. One wait is too short for a snapshot of ten million keys.
 const SETTLINGS: usize = 10;
 
 /// The figures and their titles.
@@ -52,7 +50,7 @@ const FIGURES: [(&str, &str); 7] = [
     ("catch_up_cpu_s", "its CPU time, s"),
 ];
 
-/// Returns a key of 46 bytes in one of 100 folders. Neighbouring numbers are far apart.
+/// Returns a key of 46 bytes in one of 100 folders. The keys of consecutive numbers are far apart in sort order.
 fn name(number: usize) -> String {
     let id = (number as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     format!("/registry/tenants/t{:02}/devices/{id:016x}", number * 7 % 100)
@@ -124,7 +122,7 @@ fn restart_valkey(bench: &mut Bench<'_>, row: &str, count: usize) -> Result<()> 
     Ok(fs::remove_dir_all(data)?)
 }
 
-/// Reads the first page of all keys, creates further keys, and reads later pages from the members in turn.
+/// Reads the first page of all keys, creates more keys, and then reads later pages from the members in round-robin order.
 fn measure_pages(bench: &mut Bench<'_>, row: &str, store: &Store) -> Result<()> {
     let key = "/registry/".into();
     let range_end = "/registry0".into();
@@ -150,8 +148,7 @@ fn measure_pages(bench: &mut Bench<'_>, row: &str, store: &Store) -> Result<()> 
     Ok(())
 }
 
-/// Reads the next pages at the revision of the first one. Returns the servers' CPU time for a page in
-/// milliseconds, and the count of each.
+/// Reads the next `pages` pages, at the revision of the list's first page. Returns the servers' CPU time per page in milliseconds, and the `count` field of each response.
 fn read_pages(
     store: &Store,
     request: &mut RangeRequest,

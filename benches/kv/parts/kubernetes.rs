@@ -1,12 +1,8 @@
 //! Finds the largest Kubernetes cluster whose traffic a store keeps up with.
 //!
-//! Each of N nodes has a lease that is updated every 10 s, and a pod that is updated every 100 s. Three API
-//! servers, one at each member, share these writes. Each keeps a cache of both kinds by a watch, and lists them in
-//! pages once a minute. One compacts once a minute.
+//! Each of N nodes has a lease object that is updated every 10 s, and a pod that is updated every 100 s. Three API servers, one at each member, share these writes. Each API server caches both kinds of objects through a watch, and lists them in pages once a minute. One of them compacts once a minute.
 //!
-//! As in Kubernetes 1.38, the watches ask for no previous values, and gets come from the cache. Such a get learns the
-//! store's revision by reading a missing key, and waits until the watch has reached it. A watch of one kind sees no
-//! changes of the others, so the API server asks it for its progress.
+//! As in Kubernetes 1.38, the watches request no previous values, and gets are served from the cache. Such a get learns the store's revision by reading a missing key, and waits until the watch has reached that revision. A watch of one kind sees no changes of other kinds, so the API server requests progress notifications.
 
 use std::cell::{Cell, RefCell};
 use std::pin::Pin;
@@ -45,13 +41,13 @@ const MAX_P99_MS: f64 = 100.0;
 const MAX_LAG: Duration = Duration::from_secs(1);
 /// The pause between two gets of one kind at one API server.
 const GET_INTERVAL: Duration = Duration::from_millis(50);
-/// The time after which Kubernetes repeats a request for progress.
+/// The time after which Kubernetes repeats a progress request.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
-/// The most writes in flight on a connection.
+/// The maximum number of writes in flight on a connection.
 const MAX_BACKLOG: usize = 1000;
-/// The ratio of the sizes of two probes. The search ends with the first size whose next one fails.
+/// The ratio between the cluster sizes of two consecutive trials. The search ends at the first size that passes while the next larger one fails.
 const STEP: f64 = 1.2;
-/// Three quarters of 6 GiB, as in a container of that size.
+/// The memory limit: three quarters of 6 GiB, which a container of that size would give.
 const MEMORY: &str = "--max-memory-bytes=4608MiB";
 
 #[derive(Clone, Copy)]
@@ -61,11 +57,11 @@ struct Kind {
     period_s: f64,
 }
 
-/// The objects of one kind during a probe.
+/// The objects of one kind during one trial.
 struct Objects {
     kind: Kind,
     revisions: Vec<Cell<i64>>,
-    /// The revision of the last creation.
+    /// The revision at which the last object was created.
     created: i64,
     began: Instant,
     duration: Duration,
@@ -73,11 +69,11 @@ struct Objects {
     gets: Rc<RefCell<Vec<Duration>>>,
 }
 
-/// A get that waits for the watch of its API server.
+/// A get that waits until the watch of its API server has reached `revision`.
 struct Get {
     began: Instant,
     revision: i64,
-    /// The time of the next request for progress.
+    /// The time at which to send the next progress request.
     asks_at: Instant,
 }
 
@@ -88,6 +84,8 @@ fn run(bench: &mut Bench<'_>, _: &[String]) -> Result<()> {
         let first =
             bench.options.keys.map_or(130_000, usize::from) / if name == ETCD { 8 } else { 1 };
         let nodes = |step: i32| (first as f64 * STEP.powi(step) / 100.0).round() as usize * 100;
+
+        // Search with short trials, upwards or downwards from the first size.
         let mut step = 0;
         if probe(bench, name, nodes(step), PROBE)? {
             while probe(bench, name, nodes(step + 1), PROBE)? {
@@ -99,11 +97,13 @@ fn run(bench: &mut Bench<'_>, _: &[String]) -> Result<()> {
                 step -= 1;
             }
         }
+        // Confirm the size with a long trial, and step down until one passes.
         while !probe(bench, name, nodes(step), CONFIRMATION)? {
             step -= 1;
         }
         bench.report.record(PART.name, name, &[("nodes", nodes(step) as f64)]);
     }
+
     let nodes = bench.medians(PART.name, "nodes");
     let ratios = [nodes[0] / nodes[1], nodes[0] / nodes[2]];
     let line = vec!["nodes".into(), cell(nodes), cell(ratios)];
@@ -112,15 +112,17 @@ fn run(bench: &mut Bench<'_>, _: &[String]) -> Result<()> {
     Ok(())
 }
 
-/// Returns whether new servers keep up with this many nodes.
+/// Runs one trial on new servers, and returns whether they keep up with `nodes` nodes.
 fn probe(bench: &Bench<'_>, name: &'static str, nodes: usize, duration: Duration) -> Result<bool> {
     if nodes == 0 {
         return Err(format!("{name} keeps up with no cluster").into());
     }
+
     let store = bench.start(name, &[MEMORY], false)?;
     let create = |kind: Kind| load::block_on(duration, kind.create(&store.leader, nodes));
     let revisions = KINDS.into_iter().map(create).collect::<Result<Vec<_>>>()?;
     store.settle()?;
+
     let began = Instant::now();
     let endpoints = store.endpoints()?;
     let cpu = store.cpu()?;
@@ -136,6 +138,7 @@ fn probe(bench: &Bench<'_>, name: &'static str, nodes: usize, duration: Duration
             tasks.push(Box::pin(objects.clone().list(member.clone(), number)));
         }
     }
+
     let times = load::block_on(duration, load::join(tasks.into_iter()));
     let p99_ms = times.map(|times| quantile_ms(&mut times.concat(), 0.99));
     let cores = (store.cpu()? - cpu).div_duration_f64(began.elapsed());
@@ -152,7 +155,7 @@ impl Kind {
         (format!("{}/", self.prefix).into(), format!("{}0", self.prefix).into())
     }
 
-    /// Returns Kubernetes' transaction. The value begins with the planned time of the write.
+    /// Returns the transaction with which Kubernetes updates an object. The value begins with the planned time of the write, so that watchers can measure their lag.
     fn update(self, node: usize, revision: i64, planned: Duration) -> Vec<u8> {
         let mut value = (planned.as_micros() as u64).to_be_bytes().to_vec();
         value.resize(self.value_bytes, b'v');
@@ -186,12 +189,13 @@ impl Objects {
         (self.duration.as_secs_f64() * self.revisions.len() as f64 / self.kind.period_s) as u64
     }
 
-    /// Makes an API server's share of the writes, each at its time. Returns their latencies.
+    /// Makes one API server's share of the writes, each at its planned time. Returns their latencies.
     async fn write(self: Rc<Self>, member: Endpoint, number: usize) -> Result<Vec<Duration>> {
         let mut connection = Connection::open(&member, TXN).await?;
         let mut writes = (number as u64..self.writes()).step_by(API_SERVERS).peekable();
         let mut times = Vec::new();
         let node = |write: u64| write as usize % self.revisions.len();
+
         loop {
             while connection.backlog() < MAX_BACKLOG
                 && let Some(write) = writes.next_if(|it| self.planned(*it) <= self.began.elapsed())
@@ -201,6 +205,7 @@ impl Objects {
                     .send(write, &self.kind.update(node(write), revision, self.planned(write)));
             }
             connection.flush().await?;
+
             let next = writes.peek().filter(|_| connection.backlog() < MAX_BACKLOG);
             let due = next.map(|write| (self.began + self.planned(*write)).into());
             match due {
@@ -208,6 +213,7 @@ impl Objects {
                 None if connection.backlog() > 0 => connection.read().await?,
                 None => return Ok(times),
             }
+
             while let Some((write, response)) = connection.response()? {
                 self.revisions[node(write)].set(written(response)?);
                 times.push(self.began.elapsed() - self.planned(write));
@@ -215,7 +221,7 @@ impl Objects {
         }
     }
 
-    /// Receives the event of every write, and makes gets meanwhile. Fails if either comes late.
+    /// Receives the event of every write, and makes cached gets meanwhile. Fails if an event or a get takes longer than `MAX_LAG`.
     async fn watch(self: Rc<Self>, member: Endpoint) -> Result<Vec<Duration>> {
         let mut stream = Stream::open(&member.addr, WATCH).await?;
         let mut reader = Connection::open(&member, RANGE).await?;
@@ -251,7 +257,7 @@ impl Objects {
         Ok(Vec::new())
     }
 
-    /// Reads the store's revision.
+    /// Starts a cached get by reading the store's current revision.
     async fn begin_get(&self, reader: &mut Connection) -> Result<Get> {
         let began = Instant::now();
         let request = RangeRequest { key: self.kind.prefix.into(), limit: 1, ..<_>::default() };
@@ -259,7 +265,7 @@ impl Objects {
         Ok(Get { began, revision: response.header.unwrap_or_default().revision, asks_at: began })
     }
 
-    /// Checks a response of the watch. Returns the revision up to which it shows the cache to be complete.
+    /// Checks a watch response. Returns the revision up to which the cache is complete after it.
     fn revision_after(&self, response: WatchResponse) -> Result<i64> {
         if response.canceled {
             return Err("a watch was cancelled".into());
@@ -280,11 +286,11 @@ impl Objects {
         Ok(revision)
     }
 
-    /// Lists all objects at one revision, once a minute. The API servers take turns.
+    /// Lists all objects at one revision, once a minute. The lists of the API servers are staggered.
     async fn list(self: Rc<Self>, member: Endpoint, number: usize) -> Result<Vec<Duration>> {
         for at in minutes(MINUTE * number as u32 / API_SERVERS as u32, self.duration) {
             sleep_until((self.began + at).into()).await;
-            // A connection that is left alone would not answer the server's pings.
+            // Use a new connection each time. An idle one would not acknowledge the server's pings.
             let mut connection = Connection::open(&member, RANGE).await?;
             let (key, range_end) = self.kind.range();
             let mut request = RangeRequest { key, range_end, limit: PAGE_KEYS, ..<_>::default() };
@@ -320,7 +326,7 @@ impl Get {
     }
 }
 
-/// Compacts once a minute, to the revision at the time before.
+/// Compacts once a minute, to the revision that the store had at the previous compaction.
 async fn compact(member: Endpoint, began: Instant, duration: Duration) -> Result<Vec<Duration>> {
     let mut revision = keys::revisions(&member, 0).await?.0 / 2;
     for at in minutes(PROBE / 2, duration) {

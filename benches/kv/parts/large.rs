@@ -1,5 +1,4 @@
-//! Fills stores with gigabytes of values and history. Measures the restart of a member, and the time in which an
-//! empty member catches up.
+//! Helpers for the benchmarks with gigabytes of values and history. They fill a store, and measure a member's restart and the time that an empty member needs to catch up.
 
 use std::time::{Duration, Instant};
 use std::{fmt, fs};
@@ -15,38 +14,38 @@ use crate::report::number;
 use crate::store::{self, POLL_INTERVAL, Server, Store};
 use crate::{Result, etcd};
 
-/// The overwritten values that a compaction leaves, for each key.
+/// The number of overwritten values per key that remain in the history after a compaction.
 const HISTORY: f64 = 0.6;
-/// The puts a second while a member catches up. etcd is saturated at about five times as many.
+/// The puts per second while a member catches up. etcd is saturated at about five times this rate.
 pub(super) const CATCH_UP_RATE: f64 = 500.0;
 const CATCH_UP_LIMIT: Duration = Duration::from_mins(10);
 const GET_LIMIT: Duration = Duration::from_secs(5);
 /// The puts in flight while a store is filled, and the time limit for each.
 const FILLERS: usize = 256;
 const FILL_LIMIT: Duration = Duration::from_millis(2);
-/// The disk space for each byte of data: three members, each with two snapshots and a log.
+/// The disk space needed per byte of data: three members, each with two snapshots and a log.
 const DISK_FACTOR: u64 = 9;
 const SPARE_DISK_BYTES: u64 = 1_000_000_000;
 
-/// The values of a store.
+/// The data with which a store is filled.
 pub(super) struct Data {
-    /// The name in the report.
+    /// The name of the dataset's row in the report.
     pub(super) row: String,
-    /// The puts that overwrite them.
+    /// The put load that writes and overwrites the values.
     pub(super) load: Load,
     /// The number of overwritten values.
     history: usize,
-    /// The size of all values, with the overwritten ones.
+    /// The size of all values, including the overwritten ones.
     pub(super) bytes: f64,
 }
 
-/// The catch-up of an empty member.
+/// The measurements of an empty member's catch-up.
 pub(super) struct CatchUp {
-    /// From its start until it has answered a linearizable get.
+    /// The time from the member's start until it has served a linearizable get.
     pub(super) seconds: f64,
     pub(super) cpu_s: f64,
     pub(super) peak_mb: f64,
-    /// Those of the puts meanwhile.
+    /// The latencies of the puts at the other members during the catch-up.
     pub(super) latencies: Vec<Duration>,
 }
 
@@ -64,7 +63,7 @@ impl fmt::Display for Data {
 }
 
 impl Data {
-    /// Returns a million small keys.
+    /// Returns a dataset of small keys, a million by default.
     pub(super) fn small(bench: &Bench<'_>, part: &str) -> Data {
         let keys = bench.options.keys.map_or(1_000_000, usize::from);
         let row = format!("{part}-small");
@@ -72,10 +71,11 @@ impl Data {
         Data { row, load, history: 0, bytes: (keys * keys::PAYLOAD_BYTES) as f64 }
     }
 
-    /// Returns the data of each selected size. Fails unless the disk has room for the largest.
+    /// Returns a dataset for each selected size. Fails unless the disk has space for the largest.
     pub(super) fn select(bench: &Bench<'_>, part: &str, default: &[u64]) -> Result<Vec<Data>> {
         let options = bench.options;
         let sizes = if options.sizes.is_empty() { default } else { &options.sizes };
+
         let largest = sizes.iter().max().unwrap_or(&0);
         let needed = largest.saturating_mul(DISK_FACTOR).saturating_add(SPARE_DISK_BYTES);
         let disk = rustix::fs::statvfs(&bench.data)?;
@@ -104,7 +104,7 @@ impl Data {
         self.load.keys + self.history
     }
 
-    /// Starts a store, and puts the values as fast as it takes them.
+    /// Starts a store, and fills it as fast as it accepts the puts.
     pub(super) fn start(&self, bench: &mut Bench<'_>, name: &'static str) -> Result<Store> {
         let store = bench.start(name, &[], false)?;
         let began = Instant::now();
@@ -135,7 +135,8 @@ impl Data {
         let members = store.servers.len();
         let resident = store.memory()? as f64 / members as f64 / self.bytes;
         bench.report.record(&self.row, name, &[("resident_bytes_a_byte", resident)]);
-        // Each member is at another point between two snapshots.
+
+        // Restart every member, because each has a different amount of log to replay after its last snapshot.
         for member in 0..members {
             let seconds = time_restart(&mut store, member, 0)?.0;
             let server = &store.servers[member];
@@ -147,6 +148,7 @@ impl Data {
             ];
             bench.report.record(&self.row, name, &figures);
         }
+
         let CatchUp { seconds, peak_mb, .. } = self.catch_up(&mut store, CATCH_UP_RATE)?;
         bench.report.record(
             &self.row,
@@ -160,22 +162,26 @@ impl Data {
     pub(super) fn catch_up(&self, store: &mut Store, per_second: f64) -> Result<CatchUp> {
         store.settle()?;
         store.leader = store.wait_for_leader()?;
-        // Without its data, the first member of mökv would create a cluster.
+
+        // Never pick the first member: without its data, mökv's first member would bootstrap a new cluster.
         let at = if store.leader_index()? == 1 { 2 } else { 1 };
         let member = Endpoint::plain(&store.members[at]);
         let mut others = store.endpoints()?;
         others.retain(|it| it.addr != member.addr);
+
         store.servers[at].kill();
         fs::remove_dir_all(store.servers[at].directory())?;
-        // The filesystem frees the blocks at its next commit, and writes wait for that.
+        // Sync now. The file system frees the blocks at its next commit, and the measured writes would wait for that.
         rustix::fs::sync();
         if store.name == ETCD {
             etcd::add_again(store, at)?;
         }
+
         let server = &mut store.servers[at];
         let began = Instant::now();
         let mut seconds = 0.0;
         server.start()?;
+
         let request = store::request(&[&keys::name(0)]);
         let bytes = self.load.workload.value(0).len();
         let get = async || Connection::open(&member, RANGE).await?.call(&request).await;
@@ -193,6 +199,7 @@ impl Data {
             seconds = began.elapsed().as_secs_f64();
             Ok(())
         };
+
         let latencies =
             load::block_on(CATCH_UP_LIMIT, self.load.open_loop(&others, per_second, end))?;
         let cpu_s = store::cpu_of(server.process.id())?.as_secs_f64();

@@ -1,4 +1,4 @@
-//! Measures how long writes pause when all members of etcd switch to mökv at once.
+//! Measures how long writes pause when all members of an etcd cluster switch to mökv at once.
 
 use std::ffi::OsStr;
 use std::process::Command;
@@ -30,9 +30,11 @@ fn run(bench: &mut Bench<'_>, rows: &[String]) -> Result<()> {
     let large = Data::select(bench, PART.name, &[100_000_000, 1_000_000_000])?;
     let large = large.into_iter().filter(|_| has_large).map(|data| (data, false));
     let small = has_small.then(|| (Data::small(bench, PART.name), true));
+
     let mut lines = Vec::new();
     let mut names = bench.measured();
     names.retain(|name| *name != ETCD);
+
     for (data, is_compacted) in large.chain(small) {
         for name in bench.turns(&names) {
             let store = data.start(bench, ETCD)?;
@@ -50,11 +52,13 @@ fn run(bench: &mut Bench<'_>, rows: &[String]) -> Result<()> {
             let figures = migrate(store, &bench.program(name))?.map(|it| it.as_secs_f64());
             bench.report.record(&data.row, name, &Vec::from_iter(FIGURES.into_iter().zip(figures)));
         }
+
         let medians = FIGURES.map(|figure| bench.medians(&data.row, figure));
         let mut line = vec![format!("{data}{}", if is_compacted { ", compacted" } else { "" })];
         line.extend(medians.map(cell));
         lines.push(line);
     }
+
     let header = "data | check, while etcd takes writes | freeze | etcd stops | mökv starts | \
                   pause without etcd's stop";
     bench.report.table(
@@ -65,13 +69,14 @@ fn run(bench: &mut Bench<'_>, rows: &[String]) -> Result<()> {
     Ok(())
 }
 
-/// Returns the [`FIGURES`].
+/// Migrates `store` from etcd to mökv, and returns the durations that [`FIGURES`] names.
 fn migrate(mut store: Store, program: &OsStr) -> Result<[Duration; 5]> {
     store.settle()?;
     let value = store.wait_for_value(&store.leader, &keys::name(0))?;
     let began = Instant::now();
     let (last_write, revision) = freeze(&store)?;
     let frozen = Instant::now();
+
     store.servers.iter_mut().for_each(|server| server.process.signal(Signal::TERM));
     while store.servers.iter_mut().any(|server| server.process.exit_status().is_none()) {
         if frozen.elapsed() > STOP_LIMIT {
@@ -79,6 +84,7 @@ fn migrate(mut store: Store, program: &OsStr) -> Result<[Duration; 5]> {
         }
         thread::sleep(POLL_INTERVAL);
     }
+
     let stopped = Instant::now();
     for server in &mut store.servers {
         let mut command = Command::new(program);
@@ -86,9 +92,11 @@ fn migrate(mut store: Store, program: &OsStr) -> Result<[Duration; 5]> {
         server.command = command;
         server.start()?;
     }
+
     let next = store::retry(|| put(&store.leader))?;
     let freeze = frozen - last_write;
     let start = stopped.elapsed();
+
     for member in &store.members {
         if next <= revision || store.wait_for_value(member, &keys::name(0))? != value {
             return Err(format!("{member} lacks writes of etcd").into());

@@ -21,20 +21,21 @@ pub(super) const PART: Part =
 const MEMORY: &str = "memory";
 const TAIL: &str = "tail";
 const REDIS: &str = "Redis";
-/// The pause before memory is measured, in measurements. Garbage is collected, and a snapshot ends.
+/// The pause before memory is measured, as a multiple of `--seconds`. It lets garbage collection and a running snapshot finish.
 const REST: u32 = 10;
-/// The least length of the open loop, in measurements.
+/// The minimum duration of the open loop, as a multiple of `--seconds`.
 const OPEN_LOOP: u32 = 4;
 /// The longest wait for a snapshot of every member.
 const SNAPSHOT_LIMIT: Duration = Duration::from_mins(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The keys that are sent to Redis together.
+/// The number of keys that are sent to Redis in one batch.
 const BATCH: usize = 100;
 
 fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
     let count = bench.options.keys.map_or(1_000_000, usize::from);
     let [memory, tail] = [MEMORY, TAIL].map(|row| names.iter().any(|it| it == row));
     let each = |bytes: usize| [("bytes_a_key", bytes as f64 / count as f64)];
+
     bench.alternate(
         &bench.measured(),
         |bench, store| {
@@ -49,6 +50,7 @@ fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
         },
         |bench, store| if tail { measure_tail(bench, store, count) } else { Ok(()) },
     )?;
+
     let count_text = number(count as f64);
     if memory {
         match (!bench.options.alone).then(|| redis_memory(bench, count)) {
@@ -69,6 +71,7 @@ fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
             &[line],
         );
     }
+
     if tail {
         let [rate, snapshots, p50, p99, p999] =
             ["per_second", "snapshots", "p50_ms", "p99_ms", "p999_ms"]
@@ -87,12 +90,13 @@ fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
     Ok(())
 }
 
-/// Finds the saturated rate, and puts at half of it until every member has taken a snapshot.
+/// Measures the saturated put rate, and then puts at half that rate until every member has taken a snapshot.
 fn measure_tail(bench: &mut Bench<'_>, store: &mut Store, keys: usize) -> Result<()> {
     let load = Load { keys, ..Load::new(Workload::Put, 24, 40) };
     let endpoints = store.endpoints()?;
     let rate = load.measure(store, &endpoints, bench.duration)?.per_second / 2.0;
     store.settle()?;
+
     let mut newest = store.newest_snapshots()?;
     let mut taken = vec![0; store.servers.len()];
     let end = async {
@@ -109,6 +113,7 @@ fn measure_tail(bench: &mut Bench<'_>, store: &mut Store, keys: usize) -> Result
     let planned = OPEN_LOOP * bench.duration + SNAPSHOT_LIMIT;
     let mut latencies = load::block_on(planned, load.open_loop(&endpoints, rate, end))
         .map_err(|error| format!("{} after {taken:?} snapshots: {error}", store.name))?;
+
     let mut figures = vec![("per_second", rate), ("calls", latencies.len() as f64)];
     figures.push(("snapshots", f64::from(taken.iter().sum::<u32>())));
     for (figure, share) in [("p50_ms", 0.5), ("p99_ms", 0.99), ("p999_ms", 0.999)] {
@@ -126,8 +131,10 @@ fn redis_memory(bench: &Bench<'_>, count: usize) -> Result<usize> {
     let mut command = Command::new("redis-server");
     command.args(["--bind", "127.0.0.1", "--port", &port, "--save", ""]).current_dir(&data);
     let redis = Process::spawn(&mut command, &data.join("log"))?;
+
     let mut socket = store::wait_for_port(&format!("127.0.0.1:{port}"))?;
     let before = store::memory_of(redis.id(), "VmRSS")?;
+
     let mut answers = BufReader::new(socket.try_clone()?).lines();
     let value = str::from_utf8(&VALUE)?;
     for first in (0..count).step_by(BATCH) {
@@ -138,6 +145,7 @@ fn redis_memory(bench: &Bench<'_>, count: usize) -> Result<usize> {
             answers.next().transpose()?.filter(|it| it == "+OK").ok_or("Redis refused a key")?;
         }
     }
+
     let bytes = store::memory_of(redis.id(), "VmRSS")? - before;
     drop(redis);
     fs::remove_dir_all(data)?;

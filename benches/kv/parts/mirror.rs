@@ -1,8 +1,6 @@
-//! Measures `mokv mirror` beside `etcdctl make-mirror`, from one member of etcd to one of mökv.
+//! Compares `mokv mirror` with `etcdctl make-mirror`, each copying from a single etcd member to a single mökv member.
 //!
-//! The rate of a copy includes the start of its tool. etcdctl is stopped 5 s after its first key, because it would
-//! need hours at a distance. After the copy by `mokv mirror`, the source gets 3,000 puts a second for 5 s. The lag is
-//! the time until the target has the last of them.
+//! The copy rate includes the tool's start-up. etcdctl is stopped 5 s after its first key, because it would need hours over a distant link. After the copy by `mokv mirror`, the source gets 3,000 puts per second for 5 s. The lag is the time until the target has the last of these puts.
 
 use std::num::NonZeroUsize;
 use std::process::Command;
@@ -23,7 +21,7 @@ use crate::{Result, keys, link, load};
 pub(super) const PART: Part =
     Part { name: "mirror", rows: || ROWS.map(|row| row.name.into()).into(), run };
 
-/// Rows with the same values share their source.
+/// The rows. Consecutive rows with the same value size share one source server.
 const ROWS: [Row; 3] = [
     Row { name: "mirror-near", is_far: false, value_bytes: keys::VALUE.len(), key_divisor: 1 },
     Row { name: "mirror-far", is_far: true, value_bytes: keys::VALUE.len(), key_divisor: 1 },
@@ -32,13 +30,13 @@ const ROWS: [Row; 3] = [
 const FIGURES: [&str; 4] = ["keys_per_second", "peak_mib", "writes_per_second", "lag_ms"];
 
 const DEFAULT_KEYS: usize = 1_000_000;
-/// The large values that are created together.
+/// The number of large values that one transaction creates.
 const LARGE_BATCH: usize = 32;
-/// All keys begin with this.
+/// The common prefix of all keys.
 const PREFIX: &str = "0";
-/// The writes to the source while the mirror follows: 3,000 a second.
+/// The puts to the source while the mirror follows it: 30 every 10 ms, or 3,000 per second.
 const WRITES: (usize, Duration) = (30, Duration::from_millis(10));
-/// The length of those writes, and of etcdctl's copy, as a multiple of `--seconds`.
+/// The duration of the puts to the source, and of etcdctl's copy, as a multiple of `--seconds`.
 const LENGTH: u32 = 5;
 /// The longest wait for a copy, or for the last write.
 const LIMIT: Duration = Duration::from_mins(10);
@@ -46,7 +44,7 @@ const LIMIT: Duration = Duration::from_mins(10);
 #[derive(Clone, Copy)]
 struct Row {
     name: &'static str,
-    /// The target has a round trip of [`link::FAR`].
+    /// If set, the target is behind a link with a round trip of [`link::FAR`].
     is_far: bool,
     value_bytes: usize,
     /// The row has this many times fewer keys than `--keys`.
@@ -92,7 +90,7 @@ fn fill(addr: &str, count: usize, value_bytes: usize) -> Result<()> {
         return keys::create(addr, 0..count);
     }
 
-    // The cheap load generator has no flow control.
+    // Use the client crate, because the lightweight load generator lacks the stream flow control that large requests need.
     load::block_on(LIMIT, async {
         let client = connect(addr)?;
         let value = Bytes::from(vec![b'v'; value_bytes]);
@@ -129,7 +127,7 @@ fn measure(bench: &Bench<'_>, tool: &str, row: Row, source: &str, keys: usize) -
 
     let length = bench.duration * LENGTH;
     let mut mirror = Process::spawn(&mut command, &bench.data.join("mirror.log"))?;
-    // etcdctl would need hours for a million keys at a distance.
+    // Stop etcdctl early, because it would need hours for a million keys over a distant link.
     let rate = copy_rate(&mut mirror, &target, keys, if tool == ETCD { length } else { LIMIT })?;
     let peak_mib = store::memory_of(mirror.id(), "VmHWM")? as f64 / f64::from(1 << 20);
     if tool == ETCD || row.key_divisor > 1 {
@@ -140,7 +138,7 @@ fn measure(bench: &Bench<'_>, tool: &str, row: Row, source: &str, keys: usize) -
     Ok([rate, peak_mib, writes, lag.as_secs_f64() * 1000.0])
 }
 
-/// Returns the keys per second that reach the target, until it has all, or for `limit` after the first.
+/// Returns the keys per second that reach the target. Measures until the target has all keys, or for `limit` after the first key.
 fn copy_rate(mirror: &mut Process, target: &str, keys: usize, limit: Duration) -> Result<f64> {
     let began = Instant::now();
     let mut first = None;
@@ -161,7 +159,7 @@ fn copy_rate(mirror: &mut Process, target: &str, keys: usize, limit: Duration) -
     }
 }
 
-/// Overwrites keys of the source. Returns their rate, and the time until the target has the last write.
+/// Overwrites keys of the source. Returns the rate of these puts, and the time until the target has the last one.
 async fn follow(
     source: &str,
     target: &str,

@@ -1,4 +1,4 @@
-//! Runs the parts of `make bench`, and writes their results.
+//! Runs the benchmarks of `make bench`, and writes their results. Each benchmark is a "part", and has named rows that can be selected one by one.
 
 mod archive;
 mod cloud;
@@ -46,10 +46,10 @@ const MOKV: &str = "mökv";
 const ETCD: &str = etcd::NAME;
 const BASELINE: &str = "baseline";
 const FLOOR: &str = floor::NAME;
-/// The order of the figures of a cell.
+/// The order in which the stores' figures appear in a table cell.
 const STORES: [&str; 3] = [MOKV, BASELINE, ETCD];
 
-/// A group of rows that share their servers.
+/// One benchmark: a group of rows that share their servers.
 struct Part {
     name: &'static str,
     rows: fn() -> Vec<String>,
@@ -88,7 +88,7 @@ const PARTS: &[Part] = &[
     mirror::PART,
 ];
 
-/// The parts that run only if they are named.
+/// The parts that run only if the command line names them.
 const OPTIONAL: &[&str] = &[
     "ghz",
     "workloads",
@@ -116,7 +116,7 @@ pub(crate) struct Bench<'a> {
     data: PathBuf,
     output: PathBuf,
     rounds: usize,
-    /// The length of a measurement.
+    /// The duration of one measurement, from `--seconds`.
     duration: Duration,
     report: Report,
 }
@@ -147,6 +147,7 @@ impl<'a> Bench<'a> {
         if let Some(name) = names.iter().find(|name| !is_known(*name)) {
             return Err(format!("unknown part or row {name}\n{}", help()).into());
         }
+
         let mut programs = vec![machine::version(&binary::mokv())?];
         if let Some(path) = self.options.baseline.as_ref().filter(|_| !self.options.alone) {
             programs.push(format!("baseline {}", machine::version(path.as_ref())?));
@@ -159,6 +160,7 @@ impl<'a> Bench<'a> {
         let method = format!("{}; medians of {rounds} rounds of {seconds} s", programs.join("; "));
         println!("{method}");
         fs::create_dir_all(&self.output)?;
+
         let began = Instant::now();
         let mut failed = Vec::new();
         for part in PARTS {
@@ -169,6 +171,7 @@ impl<'a> Bench<'a> {
             if rows.is_empty() {
                 continue;
             }
+
             eprintln!("\n== {} (at {} s)", part.name, began.elapsed().as_secs());
             store::empty_directory(&self.data)?;
             let ticks = machine::Ticks::now()?;
@@ -186,6 +189,7 @@ impl<'a> Bench<'a> {
                 );
                 failed.push(part.name);
             }
+
             let results = json!({
                 "machine": machine, "programs": programs, "rounds": rounds, "seconds": seconds,
                 "failed": failed, "figures": self.report.json(),
@@ -194,6 +198,7 @@ impl<'a> Bench<'a> {
             let markdown = format!("{machine}\n\n{method}\n{}", self.report.markdown);
             fs::write(self.output.join("bench.md"), markdown)?;
         }
+
         eprintln!("\nresults in {} after {} s", self.output.display(), began.elapsed().as_secs());
         if failed.is_empty() {
             Ok(())
@@ -212,13 +217,13 @@ impl<'a> Bench<'a> {
         }
     }
 
-    /// Returns each of `sides` once a round. Every other round has the reverse order.
+    /// Returns the order of the measurements: each of `sides` once per round. Every other round is reversed, so that a drift in the machine's speed affects all alike.
     fn turns<T: Copy>(&self, sides: &[T]) -> Vec<T> {
         let both_ways = sides.iter().chain(sides.iter().rev());
         both_ways.cycle().take(self.rounds * sides.len()).copied().collect()
     }
 
-    /// Returns the binary of a store.
+    /// Returns the executable of the store `name`.
     fn program(&self, name: &str) -> OsString {
         match (name, &self.options.baseline) {
             (ETCD, _) => etcd::program(),
@@ -227,12 +232,12 @@ impl<'a> Bench<'a> {
         }
     }
 
-    /// Starts three empty members. Only mökv takes `flags`.
+    /// Starts a cluster of three empty members. `flags` apply only to mökv.
     fn start(&self, name: &'static str, flags: &[&str], tls: bool) -> Result<Store> {
         self.start_in(if name == MOKV { "mokv" } else { name }, name, flags, tls)
     }
 
-    /// Starts them in another directory, so that several clusters of one store can run.
+    /// Like `start`, in the subdirectory `directory`, so that several clusters of one store can run at once.
     fn start_in(
         &self,
         directory: &str,
@@ -251,9 +256,7 @@ impl<'a> Bench<'a> {
         Ok(store)
     }
 
-    /// Returns the command of member `at`, without a data directory. It listens at `client` and
-    /// `peer`, and the members dial each other at `urls`. mökv gets etcd's flags, with which it uses
-    /// only TCP, so that a link carries all its messages.
+    /// Returns the command for member `at`, without a data directory. The member listens at `client` and `peer`, and the members dial each other at `urls`. mökv is started with etcd's flags, with which it uses only TCP, so that a delay proxy carries all its messages.
     fn linked_member(
         &self,
         name: &str,
@@ -273,7 +276,7 @@ impl<'a> Bench<'a> {
         }
         command
             .args(["--name", &format!("m{at}"), "--quota-backend-bytes=6442450944"])
-            // etcd would warn of each slow call.
+            // At a lower level, etcd would log a warning for each slow call.
             .args(["--log-level", if name == ETCD { "error" } else { "info" }])
             .args(["--listen-client-urls", &client, "--advertise-client-urls", &client])
             .args(["--listen-peer-urls", &format!("http://{peer}")])
@@ -289,7 +292,7 @@ impl<'a> Bench<'a> {
         Ok(store)
     }
 
-    /// Starts and prepares `stores`, and measures them in turns. The others are paused meanwhile.
+    /// Starts and prepares `stores`, and measures them alternately. While one store is measured, the others are paused.
     fn alternate(
         &mut self,
         stores: &[&'static str],
@@ -312,12 +315,12 @@ impl<'a> Bench<'a> {
         Ok(())
     }
 
-    /// Returns a figure of mökv, the baseline and etcd. It is NaN for a store that was not measured.
+    /// Returns the median of a figure for mökv, the baseline and etcd. It is NaN for a store that was not measured.
     fn medians(&self, row: &str, figure: &str) -> [f64; 3] {
         STORES.map(|store| self.report.median(row, store, figure))
     }
 
-    /// Returns the stores in the order of the figures of a cell.
+    /// Returns the names of the measured stores, in the order of their figures in a table cell.
     fn legend(&self) -> String {
         self.measured().join(" / ")
     }

@@ -1,7 +1,6 @@
-//! Measures the latency of a quiet client while a neighbour saturates their member.
+//! Measures the latency of a quiet client while a noisy neighbour, another client, saturates the same member.
 //!
-//! The neighbour runs a closed loop on a thread of its own. The quiet client has another address, and gets, puts
-//! and renews a lease on three connections, about a hundred times a second each.
+//! The noisy client runs a closed loop on its own thread. The quiet client has another IP address. On three connections it gets, puts and renews a lease, each about a hundred times per second.
 //!
 //! A round lasts 4 s, on a new member. `--io uring,epoll --executors 1,4` gives a table for each combination.
 //! `beside-import` imports values of 200 bytes, and its rate counts batches of 127 keys.
@@ -48,20 +47,20 @@ const ROWS: [Row; 10] = [
 const FIGURES: [&str; 5] =
     ["get_p99_ms", "put_p50_ms", "put_p99_ms", "renewal_p99_ms", "per_second"];
 
-/// The keys of the member. A compare visits all of them.
+/// The number of keys in the store. The compare of `beside-compares` visits all of them.
 const KEYS: usize = 10_000;
 const VALUE_BYTES: usize = 500;
-/// The time in which the neighbour connects and fills the queues.
+/// The time that the noisy client gets to connect and fill the server's queues before the measurement.
 const RAMP: Duration = Duration::from_secs(1);
 /// The length of a measurement, as a multiple of `--seconds`.
 const LENGTH: u32 = 4;
-/// A quiet call that fails counts as this time.
+/// The deadline of each call. A failed call of the quiet client counts with this latency.
 const DEADLINE: Duration = Duration::from_mins(1);
-/// A larger request may need flow control, which the cheap load generator lacks.
+/// The largest request that the lightweight load generator sends. A larger one may need stream flow control, which that generator lacks.
 const SMALL_REQUEST_BYTES: usize = 1 << 10;
 const QUIET_HOST: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 9);
 const LEASE: i64 = 7;
-/// The keys of a transaction of `mokv import`.
+/// The number of keys in one transaction of `mokv import`.
 const IMPORT_BATCH: usize = 127;
 
 #[derive(Clone, Copy)]
@@ -73,7 +72,7 @@ struct Row {
 #[derive(Clone, Copy)]
 enum Neighbour {
     Loop(ClosedLoop),
-    /// `mokv import`, with new values for all keys again and again.
+    /// `mokv import`, which repeatedly writes new values for all keys.
     Import,
 }
 
@@ -84,7 +83,7 @@ struct ClosedLoop {
     /// The calls in flight on each connection.
     calls: usize,
     request: fn() -> Vec<u8>,
-    /// A quota refuses the keys from [`KEYS`] on. Only mökv is measured.
+    /// If set, a quota rejects the keys from [`KEYS`] on, so every call fails. Only mökv is measured.
     is_refused: bool,
 }
 
@@ -162,7 +161,7 @@ fn measure(bench: &Bench<'_>, name: &str, flags: &[&str], row: Row) -> Result<[f
     let planned = end - Instant::now();
     let member = addr.clone();
     let neighbour = thread::spawn(move || {
-        // Where the clients share a core, the quiet one must not wait for this thread.
+        // Lower this thread's priority, so that the quiet client does not wait for it if they share a core.
         rustix::process::nice(19).map_err(|error| error.to_string())?;
         let answered = match row.neighbour {
             Neighbour::Loop(calls) => load::block_on(planned, saturate(member, calls, begin, end)),
@@ -191,7 +190,7 @@ fn measure(bench: &Bench<'_>, name: &str, flags: &[&str], row: Row) -> Result<[f
     ])
 }
 
-/// Runs the neighbour's load until `end`. Returns the number of calls that were answered since `begin`.
+/// Runs the noisy client's load until `end`. Returns the number of calls that completed between `begin` and `end`.
 async fn saturate(addr: String, row: ClosedLoop, begin: Instant, end: Instant) -> Result<u32> {
     let request = (row.request)();
     let answered = Rc::new(Cell::new(0));
@@ -239,7 +238,7 @@ async fn saturate(addr: String, row: ClosedLoop, begin: Instant, end: Instant) -
     Ok(answered.get())
 }
 
-/// Feeds an import until `end`. Returns the number of batches that it has read since `begin`.
+/// Feeds lines to `mokv import` until `end`. Returns the number of batches that it has read since `begin`.
 fn import(addr: &str, begin: Instant, end: Instant) -> Result<u32> {
     let mut command = Command::new(binary::mokv());
     command.args(["import", "--timeout=1m", "--endpoints", addr]);
@@ -297,7 +296,7 @@ fn compare() -> Vec<u8> {
     request.encode_to_vec()
 }
 
-/// Returns a transaction with as many puts as etcd allows, from the key `first` on.
+/// Returns a transaction with as many puts as etcd allows, starting at the key `first`.
 fn transaction(first: usize) -> Vec<u8> {
     let puts = (first..first + 128).map(|key| keys::operation(Request::RequestPut(put(key, 200))));
     TxnRequest { success: puts.collect(), ..TxnRequest::default() }.encode_to_vec()

@@ -1,4 +1,4 @@
-//! Measures the cost of being observed: the same calls with `mokv top` open, and with an audit log.
+//! Measures the overhead of observability: the same calls with and without `mokv top` running, and with and without an audit log.
 
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
@@ -14,7 +14,7 @@ pub(super) const PART: Part =
     Part { name: "observed", rows: || ROWS.map(|it| it.name.to_owned()).into(), run };
 
 const TOP: &str = "/mokv.v1.Admin/Top";
-/// The interval at which `mokv top` asks.
+/// The interval at which `mokv top` polls the server.
 const ASK_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -42,8 +42,10 @@ fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
     let rows = Vec::from_iter(ROWS.into_iter().filter(|row| names.iter().any(|it| it == row.name)));
     let is_needed = |side: &Side| *side == Side::Plain || rows.iter().any(|row| row.side == *side);
     let sides = Vec::from_iter([Side::Plain, Side::Top, Side::Audit].into_iter().filter(is_needed));
-    // The members share the file. The next start removes it.
+
+    // All members write to one audit log. The next cluster's start removes the file.
     let audit = format!("--audit-log={}", bench.data.join("mokv/audit.log").display());
+
     for side in bench.turns(&sides) {
         let flags = Vec::from_iter((side == Side::Audit).then_some(&*audit));
         let store = bench.start_filled(MOKV, &flags, false)?;
@@ -75,7 +77,7 @@ fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
     Ok(())
 }
 
-/// Runs `measure` while another thread asks as `mokv top` does.
+/// Runs `measure` while another thread polls the member as `mokv top` does.
 fn beside_top<T>(member: &str, measure: impl FnOnce() -> Result<T>) -> Result<T> {
     store::call(member, TOP, &[])?;
     let (stop, stopped) = mpsc::channel::<()>();

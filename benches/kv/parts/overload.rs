@@ -1,7 +1,6 @@
-//! Offers a cluster more puts than its links or its disks carry, and counts those that it answers in time.
+//! Offers a cluster more puts than its links or its disks can carry, and counts the puts that complete within their deadline.
 //!
-//! A closed loop first measures the capacity of each store. Puts then arrive at a multiple of that rate, at all members.
-//! Each has a deadline, and is sent once more if it fails. Another client makes small puts and renews a lease.
+//! A closed loop first measures the capacity of each store. Puts then arrive at all members at a multiple of that rate. Each put has a deadline, and is retried once if it fails. Meanwhile a quiet client makes small puts and renews a lease.
 
 use std::cell::Cell;
 use std::net::Ipv4Addr;
@@ -25,7 +24,7 @@ use crate::{Result, keys, store};
 pub(super) const PART: Part =
     Part { name: "overload", rows: || ROWS.map(|row| row.name.into()).into(), run };
 
-/// The time of a byte at 2 MB/s. The cluster then reaches its limit long before this machine does.
+/// The time per byte at 2 MB/s. At this speed the cluster reaches its limit long before this machine does.
 const SLOW_BYTE: Duration = Duration::from_nanos(500);
 const SLOW_LINKS: Situation = Situation { link_byte: SLOW_BYTE, ..ZONES };
 const SLOW_DISKS: Situation = Situation { disk_byte: SLOW_BYTE, ..ZONES };
@@ -41,7 +40,7 @@ const FIGURES: [&str; 6] =
 
 const VALUE_BYTES: usize = 16_000;
 const DEADLINE: Duration = Duration::from_secs(2);
-/// The time until queues and retries have built up.
+/// The time for queues and retries to build up before the measurement.
 const RAMP: Duration = Duration::from_secs(4);
 /// The length of a measurement, as a multiple of `--seconds`.
 const LENGTH: u32 = 4;
@@ -59,11 +58,11 @@ struct Row {
 /// The state of the cluster when the overload begins.
 #[derive(Clone, Copy, PartialEq)]
 enum Onset {
-    /// It has last written at the limited speed, and the next segment of mökv's log is ready.
+    /// The cluster's latest writes ran at the limited speed, and the next segment of mökv's log is ready.
     Settled,
-    /// mökv is still filling that segment with zeros.
+    /// mökv is still filling the next segment of its log with zeros.
     Zeroing,
-    /// It has last written at full speed, as on a volume whose credits then end.
+    /// The cluster's latest writes ran at full speed, as on a cloud volume whose burst credits then run out.
     Sudden,
 }
 
@@ -115,7 +114,7 @@ fn measure(bench: &mut Bench<'_>, name: &'static str, row: &Row, factor: f64) ->
     cluster.arrange(&row.situation)?;
     let capacity = load::block_on(duration, capacity(&members, duration))?;
 
-    // The closed loop has made mökv begin to zero its next segment. At full speed, that ends in a moment.
+    // The closed loop has made mökv start zeroing its next log segment. Remove the delays, so that the zeroing finishes quickly.
     if row.onset != Onset::Zeroing {
         cluster.arrange(&Situation::default())?;
         std::thread::sleep(DEADLINE);
@@ -132,7 +131,7 @@ fn measure(bench: &mut Bench<'_>, name: &'static str, row: &Row, factor: f64) ->
     Ok(())
 }
 
-/// Returns the puts a second of a closed loop.
+/// Returns the puts per second that a closed loop achieves.
 async fn capacity(members: &[String], duration: Duration) -> Result<f64> {
     let writer = Writer::connect(members).await?;
     let mut loops = JoinSet::<()>::new();
@@ -146,7 +145,7 @@ async fn capacity(members: &[String], duration: Duration) -> Result<f64> {
     sleep(duration).await;
     let answered = writer.answered.get();
 
-    // The log passes a quarter of its segment. The last puts end at the limited speed, which the cluster thus knows.
+    // Keep writing until the log has passed a quarter of its segment, which starts the zeroing of the next one. The last puts complete at the limited speed, so the cluster's latency estimates reflect that speed.
     sleep(DEADLINE / 2).await;
     drop(loops);
     sleep(DEADLINE).await;
@@ -156,7 +155,7 @@ async fn capacity(members: &[String], duration: Duration) -> Result<f64> {
     }
 }
 
-/// Makes one round of the closed loop's puts.
+/// Makes as many concurrent puts as the closed loop has in flight, once.
 async fn burst(members: &[String]) -> Result<()> {
     let writer = Writer::connect(members).await?;
     let mut puts = JoinSet::new();
@@ -193,8 +192,7 @@ async fn offer(
     Ok([capacity, percent, (failed_early + failed) as f64, before_ms, quiet_ms, after_ms])
 }
 
-/// Puts and renews at each member in turn. Returns the number of failures, and the median time of a put. A failed put
-/// counts as the deadline.
+/// Makes puts and lease renewals at the members in round-robin order. Returns the number of failures, and the median latency of a put. A failed put counts with the latency of its deadline.
 async fn quiet_calls(channels: &[Channel], duration: Duration) -> (usize, f64) {
     let put = grpc::framed(&store::request(&["quiet", "v"]));
     let renewal = grpc::framed(&LeaseKeepAliveRequest { id: LEASE }.encode_to_vec());
@@ -229,7 +227,7 @@ impl Writer {
         Ok(Rc::new(Writer { channels, body, answered: Cell::new(0) }))
     }
 
-    /// Makes one put, and returns whether it was answered in time.
+    /// Makes one put, and returns whether it succeeded before its deadline.
     async fn put(&self, number: usize) -> bool {
         let channel = &self.channels[number % self.channels.len()];
         let is_answered = channel.call(keys::PUT, &self.body, DEADLINE).await.is_ok();
@@ -237,7 +235,7 @@ impl Writer {
         is_answered
     }
 
-    /// Begins puts at a fixed rate. Dropping the future cancels the open ones.
+    /// Starts puts at a fixed rate, and retries each failed one once. Dropping the future cancels the puts in flight.
     async fn arrive(self: Rc<Self>, per_second: f64) {
         let began = Instant::now();
         let mut puts = JoinSet::new();

@@ -1,4 +1,4 @@
-//! Measures a Rust program with one client, whose concurrent calls go through pipelines, beside Valkey.
+//! Measures a Rust program with one `Client`, whose concurrent calls go through pipelines, and compares it with Valkey.
 
 use std::time::{Duration, Instant};
 
@@ -31,7 +31,7 @@ struct Row {
     name: &'static str,
     workload: Workload,
     tasks: u64,
-    /// The client reaches only the leader, with a round trip of 30 ms.
+    /// If set, the client reaches only the leader, with a round trip of 30 ms.
     is_far: bool,
 }
 
@@ -49,6 +49,7 @@ fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
             }
             continue;
         }
+
         let store = bench.start_filled(if side == UNARY { MOKV } else { side }, &[], false)?;
         for row in &rows {
             store.settle()?;
@@ -56,6 +57,7 @@ fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
             bench.report.record(row.name, side, &load::block_on(bench.duration, measuring)?);
         }
     }
+
     let line = |row: &Row| {
         let [rate, p99, cpu, client] = ["per_second", "p99_ms", "cpu_us", "client_cpu_us"]
             .map(|figure| sides.map(|side| bench.report.median(row.name, side, figure)));
@@ -85,9 +87,11 @@ impl Row {
         let client =
             Client::connect([addr], Options { discover: !self.is_far, ..<_>::default() }).await?;
         let client = if pipelines { client } else { client.without_pipelining() };
+
         self.calls(&client, duration / 4).await?;
         let leader = &store.endpoints()?[0];
         let before = keys::revisions(leader, 0).await?.0;
+
         let own_cpu = || store::cpu_of(std::process::id());
         let began = Instant::now();
         let cpu = store.cpu()?;
@@ -99,6 +103,7 @@ impl Row {
             ("client_cpu_us", load::micros_each(own_cpu()? - client_cpu, times.len())),
             ("p99_ms", load::quantile_ms(&mut times, 0.99)),
         ];
+
         let answered = if self.workload.writes() { times.len() as i64 } else { 0 };
         match keys::revisions(leader, 0).await?.0 - before {
             written if written == answered => Ok(figures),

@@ -1,5 +1,4 @@
-//! Draws the ratios of the table as bars. The picture has no background, and colours that can be
-//! read on white and on black.
+//! Draws the ratios of the benchmark `table` as an SVG bar chart. The chart has no background, and its colours are readable on both white and black.
 
 use std::path::Path;
 
@@ -20,11 +19,12 @@ const TOP: i32 = 40;
 const ROW: i32 = 32;
 const BAR: i32 = 11;
 
-/// Draws a panel for each ratio of `rows`, with a bar for each store. The second store is 1.
+/// Draws a panel for each of the two ratios in `rows`, with a bar for each store. The ratios are relative to the second store.
 pub(super) fn draw(path: &Path, stores: [&str; 2], rows: &[(String, [f64; 2])]) -> Result<()> {
     let bottom = TOP + ROW * rows.len() as i32;
     let size = ((LABELS + 2 * PANEL) as u32, (bottom + ROW) as u32);
     let area = SVGBackend::new(path, size).into_drawing_area();
+
     let write = |text: &str, at, side, weight| {
         let style = ("sans-serif", 17, weight).into_font().color(&TEXT);
         area.draw_text(text, &style.pos(Pos::new(side, VPos::Center)), at)
@@ -32,6 +32,7 @@ pub(super) fn draw(path: &Path, stores: [&str; 2], rows: &[(String, [f64; 2])]) 
     let bar = |(x, y): (i32, i32), length: i32, store: usize| {
         area.draw(&Rectangle::new([(x, y), (x + length, y + BAR)], COLOURS[store].filled()))
     };
+
     let largest = rows.iter().flat_map(|row| row.1).fold(1.0, f64::max);
     let length = |ratio: f64| (ratio / largest * LONGEST_BAR).round() as i32;
     for (y, (title, ratios)) in (TOP..).step_by(ROW as usize).zip(rows) {
@@ -43,9 +44,11 @@ pub(super) fn draw(path: &Path, stores: [&str; 2], rows: &[(String, [f64; 2])]) 
             write(&format!("{ratio:.1}×"), at, HPos::Left, FontStyle::Bold)?;
         }
     }
+
     for (i, x) in [LABELS, LABELS + PANEL].into_iter().enumerate() {
         write(TITLES[i], (x, TOP / 2), HPos::Left, FontStyle::Bold)?;
     }
+
     let y = bottom + ROW / 2;
     for (i, x) in [LABELS, LABELS + 80].into_iter().enumerate() {
         bar((x, y - BAR / 2), BAR, i)?;

@@ -1,4 +1,4 @@
-//! Measures what quotas cost: puts under a hundred of them, and a new one on ten million keys.
+//! Measures the cost of prefix quotas: puts under a hundred quotas, and setting a new quota on ten million keys.
 //!
 //! Only mökv gets the quotas, so another build as the baseline shows the cost of a put without them.
 
@@ -22,11 +22,11 @@ const PUTS: &str = "quotas-put";
 const NEW: &str = "quotas-new";
 const SET_QUOTA: &str = "/mokv.v1.Admin/SetQuota";
 const QUOTAS: usize = 100;
-/// The digits that the names of a thousand keys have in common.
+/// The length of a prefix that a thousand consecutive keys share.
 const PREFIX_DIGITS: usize = 13;
-/// More than any row fills.
+/// A quota that is larger than the data of any row.
 const AMPLE_BYTES: u64 = 1 << 40;
-/// The time for which puts go on after the answer, while the other members may still count.
+/// The time for which puts continue after the quota is set, because the other members may still be counting its keys.
 const AFTERMATH: Duration = Duration::from_secs(2);
 
 fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
@@ -59,7 +59,7 @@ fn puts(bench: &mut Bench<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Sets a quota on all keys, with a longer prefix in each round. An election is an error.
+/// Sets a quota on all keys, with a longer prefix in each round. Fails if that causes an election.
 fn new_quota(bench: &mut Bench<'_>) -> Result<()> {
     let count = bench.options.keys.map_or(10_000_000, usize::from);
     let store = bench.start(MOKV, &[], false)?;
@@ -84,7 +84,7 @@ fn new_quota(bench: &mut Bench<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Sets a quota on the prefix of `digits` zeros, while another client puts one key again and again.
+/// Sets a quota on the prefix of `digits` zeros, while another client repeatedly puts one key.
 async fn set_beside_puts(
     store: &Store,
     digits: usize,

@@ -1,4 +1,4 @@
-//! Measures puts at fixed rates, as most clusters see them, beside the least that they can cost.
+//! Measures puts at the moderate fixed rates that most clusters see, and compares them with the lower bound that `floor` measures.
 
 use super::{Bench, FLOOR, Part};
 use crate::Result;
@@ -26,11 +26,13 @@ fn everyday(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
         }
         Ok(())
     };
+
     bench.alternate(
         &[bench.measured(), vec![FLOOR]].concat(),
         |_, store| if store.name == FLOOR { Ok(()) } else { keys::fill(store, KEYS) },
         measure,
     )?;
+
     let line = |rate: &u32| {
         let [(p50, floor_p50), (cpu, floor_cpu)] = ["p50_ms", "cpu_us"].map(|figure| {
             (bench.medians(&name(*rate), figure), bench.report.median(&name(*rate), FLOOR, figure))
@@ -44,6 +46,7 @@ fn everyday(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
             number(cpu[2] / cpu[0]),
         ]
     };
+
     let lines = Vec::from_iter(rates.iter().map(line));
     let title = format!("Puts at a fixed rate, {} / {FLOOR}:", bench.legend());
     let header = "puts/s | p50, ms | of the baseline | CPU a put, µs | times the floor \

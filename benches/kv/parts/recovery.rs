@@ -1,6 +1,6 @@
-//! Measures restarts, backups and catch-ups of large data, and the latency of puts beside them.
+//! Measures restarts, backups and catch-ups with large data, and the latency of puts during them.
 //!
-//! The measurements begin directly after the store is filled. The run needs nine times the data on disk.
+//! The measurements begin directly after the store is filled. The run needs nine times the size of the data on disk.
 //!
 //! | row | measures |
 //! |---|---|
@@ -27,7 +27,7 @@ pub(super) const PART: Part =
 
 const ROWS: [&str; 4] = ["recovery-large", "recovery-small", "recovery-far", "recovery-tail"];
 const LIMIT: Duration = Duration::from_mins(10);
-/// The puts a second beside a backup, a snapshot or a catch-up.
+/// The puts per second during a backup, a snapshot or a catch-up.
 const OVERWRITE_RATE: f64 = 2500.0;
 /// The figures and their titles.
 const FIGURES: [(&str, &str); 7] = [
@@ -78,7 +78,7 @@ fn recover(bench: &mut Bench<'_>, data: &Data, name: &'static str) -> Result<()>
     data.recover(bench, store)
 }
 
-/// Returns the seconds of `mokv snapshot save`. The file stays: its removal would stall the disk.
+/// Returns the seconds that `mokv snapshot save` takes. The file is kept, because removing it would stall the disk.
 async fn back_up(bench: &Bench<'_>, store: &Store) -> Result<f64> {
     let program = bench.program(if store.name == ETCD { MOKV } else { store.name });
     let mut command = tokio::process::Command::new(program);
@@ -89,7 +89,7 @@ async fn back_up(bench: &Bench<'_>, store: &Store) -> Result<f64> {
     Ok(seconds.ok_or_else(|| format!("{saved:?}"))?)
 }
 
-/// Measures the p99 of puts while a backup, a snapshot or a catch-up runs, once.
+/// Measures the p99 latency of puts during a backup, a snapshot and a catch-up, once each.
 fn tails(bench: &mut Bench<'_>, data: &Data) -> Result<()> {
     let mut store = data.start(bench, MOKV)?;
     let endpoints = store.endpoints()?;
@@ -108,12 +108,14 @@ fn tails(bench: &mut Bench<'_>, data: &Data) -> Result<()> {
         };
         load::block_on(LIMIT, data.load.open_loop(&endpoints, OVERWRITE_RATE, end))
     };
+
     put_until(false)?;
     let end = async { back_up(bench, &store).await.map(drop) };
     let backup = load::block_on(LIMIT, data.load.open_loop(&endpoints, OVERWRITE_RATE, end))?;
     put_until(true)?;
     let snapshot = put_until(false)?;
     let catch_up = data.catch_up(&mut store, OVERWRITE_RATE)?.latencies;
+
     let lines = [("backup", backup), ("snapshot", snapshot), ("catch-up", catch_up)].map(
         |(name, mut times)| {
             let p99_ms = load::quantile_ms(&mut times, 0.99);
@@ -139,19 +141,23 @@ fn catch_up_far(bench: &mut Bench<'_>, data: &Data, name: &'static str) -> Resul
             .arg(directory.join(format!("m{at}")));
         Server::spawn(command, directory.join(format!("m{at}.log")))
     };
+
     let revision = |at: usize| {
         let request = RangeRequest { key: "any".into(), serializable: at > 0, ..<_>::default() };
         let answer = store::call(&clients[at], keys::RANGE, &request.encode_to_vec())?;
         Ok(store::decode::<RangeResponse>(&answer)?.header.unwrap_or_default().revision)
     };
+
     store::empty_directory(&directory)?;
     let voter = start(0, "new")?;
     store::retry(|| revision(0))?;
     data.fill(&clients[0])?;
+
     let add =
         MemberAddRequest { peer_urls: vec![urls[1].clone()], is_learner: true }.encode_to_vec();
     store::retry(|| store::call(&clients[0], "/etcdserverpb.Cluster/MemberAdd", &add))?;
     let last = revision(0)?;
+
     let began = Instant::now();
     let learner = start(1, "existing")?;
     store::retry(|| Ok((revision(1)? == last).ok_or("the learner stays behind")?))?;

@@ -1,5 +1,4 @@
-//! Measures members without load: the CPU time of idle ones, and the restart of one with ten million keys
-//! in ascending order.
+//! Measures members without load: the CPU time of idle members, and the restart of a member with ten million keys that were written in ascending order.
 
 use std::thread;
 use std::time::Instant;
@@ -17,7 +16,7 @@ pub(super) const RESTART: Part =
 fn idle(bench: &mut Bench<'_>, _: &[String]) -> Result<()> {
     for name in bench.measured() {
         let store = bench.start(name, &[], false)?;
-        // Gossip about the new members ends first.
+        // Wait until the gossip about the new members has ended.
         thread::sleep(2 * bench.duration);
         for _ in 0..bench.rounds {
             let before = store.cpu()?;
@@ -33,11 +32,12 @@ fn idle(bench: &mut Bench<'_>, _: &[String]) -> Result<()> {
     Ok(())
 }
 
-/// Kills a follower, and measures from its start until it answers a linearizable get.
+/// Kills a follower, and measures the time from its restart until it serves a linearizable get.
 fn restart(bench: &mut Bench<'_>, _: &[String]) -> Result<()> {
     let count = bench.options.keys.map_or(10_000_000, usize::from);
     // With its default quota, etcd cannot hold these keys.
     let stores: Vec<_> = bench.measured().into_iter().filter(|it| *it != ETCD).collect();
+
     bench.alternate(
         &stores,
         |_, store| keys::fill(store, count),
@@ -54,6 +54,7 @@ fn restart(bench: &mut Bench<'_>, _: &[String]) -> Result<()> {
             Ok(())
         },
     )?;
+
     let lines = [
         line(bench, RESTART.name, "seconds", "until it serves, s"),
         line(bench, RESTART.name, "peak_mib", "peak memory, MiB"),
@@ -64,7 +65,7 @@ fn restart(bench: &mut Bench<'_>, _: &[String]) -> Result<()> {
     Ok(())
 }
 
-/// Kills a member and starts it. Returns the seconds until it has answered a get of a key, and the value.
+/// Kills and restarts a member. Returns the seconds until it has served a get of `key`, and the value.
 pub(super) fn time_restart(store: &mut Store, at: usize, key: usize) -> Result<(f64, String)> {
     let key = keys::name(key);
     store.wait_for_value(&store.members[at], &key)?;
@@ -76,7 +77,7 @@ pub(super) fn time_restart(store: &mut Store, at: usize, key: usize) -> Result<(
     Ok((began.elapsed().as_secs_f64(), value))
 }
 
-/// Returns the cells of a figure.
+/// Returns the table row for one figure: its title, its values and their ratios.
 fn line(bench: &Bench<'_>, row: &str, figure: &str, title: &str) -> Vec<String> {
     let values = bench.medians(row, figure);
     let ratios = [values[0] / values[1], values[0] / values[2]];

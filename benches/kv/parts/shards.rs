@@ -1,14 +1,10 @@
-//! Measures the share of the leader's CPU time that its first executor has, with eight executors.
+//! Measures which share of the leader's CPU time its first executor uses when there are eight executors.
 //!
-//! The first executor orders and applies all writes, so its time for an operation bounds the
-//! throughput on many cores. Thread clocks show that time on a machine with few cores, too.
+//! The first executor orders and applies all writes, so its CPU time per operation bounds the throughput on many cores. Per-thread CPU clocks show that time even on a machine with few cores.
 //!
-//! Writes also cause work that comes later: the trimming of the history, and snapshots. A short measurement would omit
-//! most of it, and hold only for a burst. So the history is small, and a round of writes lasts from one snapshot of the
-//! leader to the next. etcd compacts nothing here, and has rounds of the usual length.
+//! Writes also cause deferred work: trimming the history, and snapshots. A short measurement would miss most of that work, and would be valid only for a burst. So the history is kept small, and a round of writes lasts from one snapshot of the leader to the next. etcd compacts nothing here, and has rounds of the usual length.
 //!
-//! All calls go to the leader, which deals the connections out. The clusters of all sides run at
-//! once, and take turns within each row. `secure-shards` adds TLS and a user, and omits etcd.
+//! All calls go to the leader, which distributes the connections over its executors. The clusters of all compared variants run at once, and are measured alternately within each row. `secure-shards` adds TLS and a user, and omits etcd.
 
 use std::cell::Cell;
 use std::path::PathBuf;
@@ -45,7 +41,7 @@ pub(super) const SECURE: Part = Part {
     run: |bench, names| run(bench, names, true),
 };
 
-/// Reads come first, so that all sides have the same history for them. Large puts come last, since they enlarge the snapshots.
+/// Reads come first, so that all variants have the same history for them. Large puts come last, because they enlarge the snapshots.
 const ROWS: [Row; 13] = [
     Row::new("get", "get", Traffic::Unary(Get, 80)),
     Row::new("pipelined-get", "pipelined get", Traffic::Pipelined(Get)),
@@ -64,19 +60,19 @@ const ROWS: [Row; 13] = [
 
 const EXECUTORS: [usize; 2] = [1, 8];
 const CONNECTIONS: usize = 24;
-/// The calls in a message of a pipeline. One message is in flight on each connection.
+/// The number of calls in one pipeline message. One message is in flight on each connection.
 const PIPELINED_CALLS: u64 = 150;
-/// The connections with one list in flight.
+/// The number of connections that list, each with one list in flight.
 const LISTERS: usize = 8;
-/// The listed keys that count as one operation.
+/// The number of listed keys that count as one operation.
 const KEYS_PER_OPERATION: usize = 100;
-/// The puts a second that change the listed keys. Their CPU time counts towards the lists.
+/// The puts per second that change the listed keys. Their CPU time counts towards the lists.
 const PUTS_BESIDE_LISTS: f64 = 2000.0;
-/// The keys that get large values.
+/// The number of keys that get large values.
 const LARGE_KEYS: usize = 1000;
-/// The watch streams of each connection.
+/// The number of watch streams on each connection.
 const STREAMS: usize = 40;
-/// The watchers of all objects, like the API servers of Kubernetes.
+/// The number of watchers of all objects, like the API servers of Kubernetes.
 const OBJECT_WATCHERS: usize = 3;
 
 #[derive(Clone, Copy)]
@@ -88,7 +84,7 @@ struct Row {
 
 #[derive(Clone, Copy)]
 enum Traffic {
-    /// This many calls in flight on each connection.
+    /// Unary calls, with the given number in flight on each connection.
     Unary(Workload, usize),
     Pipelined(Workload),
     Lists(Workload),
@@ -100,18 +96,18 @@ enum Traffic {
     LargePuts,
 }
 
-/// A filled cluster.
+/// One of the compared clusters: a store with a given number of executors, filled with keys.
 struct Side {
     name: String,
     store: Store,
     token: Option<String>,
 }
 
-/// The leader of a side during one measurement.
+/// The leader of a cluster during one measurement.
 struct Leader {
     endpoint: Endpoint,
     process: u32,
-    /// The thread's directory in /proc. etcd has none.
+    /// The `/proc` directory of the first executor's thread, or `None` for etcd.
     first_executor: Option<PathBuf>,
     duration: Duration,
 }
@@ -134,13 +130,13 @@ fn run(bench: &mut Bench<'_>, names: &[String], is_secure: bool) -> Result<()> {
         }
     }
 
-    // This part has many rows and sides, so its measurements are shorter.
+    // This benchmark has many rows and variants, so its measurements are shorter.
     let duration = bench.duration.mul_f64(0.6);
     let mut lines = Vec::new();
     for row in ROWS.into_iter().filter(|row| names.contains(&row.name(is_secure))) {
         let name = row.name(is_secure);
         if row.traffic.writes() {
-            // This fills the history, and lets the first round begin after a snapshot.
+            // Run one unrecorded round. It fills the history, and makes the first recorded round begin just after a snapshot.
             for side in sides.iter_mut().filter(|side| side.store.name != ETCD) {
                 side.measure(row.traffic, duration)?;
             }
@@ -256,7 +252,7 @@ impl Side {
             load::block_on(duration, leader.measure(traffic))?
         };
 
-        // Remaining work, such as a snapshot, would disturb the next side.
+        // Wait for remaining work, such as a snapshot, which would disturb the next variant's measurement.
         store.settle()?;
         if store.wait_for_leader()? != store.leader {
             return Err(format!("the leader of {} changed during a measurement", self.name).into());
@@ -391,7 +387,7 @@ impl Leader {
         }
     }
 
-    /// Reads the clocks around `work`, which returns the number of its operations.
+    /// Measures the elapsed time and the CPU time of `work`, which returns the number of its operations.
     async fn time(&self, work: impl Future<Output = Result<usize>>) -> Result<Sample> {
         let first_executor_before = self.first_executor_cpu()?;
         let leader_before = store::cpu_of(self.process)?;
@@ -444,7 +440,7 @@ async fn fill_pipeline(mut stream: Stream, workload: Workload, end: Instant) -> 
     Ok(answered as usize)
 }
 
-/// Adds the events of a watch to `events`. Returns only with an error.
+/// Adds the number of a watch's events to `events`. Runs until an error occurs.
 async fn count_events(mut stream: Stream, events: Rc<Cell<usize>>) -> Result<()> {
     loop {
         let response: WatchResponse = stream.receive().await?;

@@ -1,4 +1,4 @@
-//! Measures lone puts to one member whose disk has slow flushes.
+//! Measures sequential puts to a single member whose disk has slow flushes.
 
 use std::path::Path;
 use std::process::Command;
@@ -52,7 +52,7 @@ fn slow_disk(bench: &mut Bench<'_>, rows: &[String]) -> Result<()> {
 
 fn lone_puts(bench: &Bench<'_>, name: &str, data: &Path) -> Result<Vec<Duration>> {
     let (server, addr) = start(bench, name, &["--shards=1"], data)?;
-    // Both stores prepare files of the log after their start.
+    // Only the second half of the puts counts, because both stores prepare log files just after their start.
     let mut times = load::block_on(LIMIT, async {
         let mut connection = Connection::open(&Endpoint::plain(&addr), keys::PUT).await?;
         let mut times = Vec::new();
@@ -67,7 +67,7 @@ fn lone_puts(bench: &Bench<'_>, name: &str, data: &Path) -> Result<Vec<Duration>
     Ok(times.split_off(LONE_PUTS))
 }
 
-/// Starts a cluster of one in an empty directory. Returns it with its address. Only mökv takes `flags`.
+/// Starts a single-member cluster in an empty directory, and returns the server and its address. `flags` apply only to mökv.
 pub(super) fn start(
     bench: &Bench<'_>,
     name: &str,

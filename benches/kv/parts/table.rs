@@ -1,8 +1,6 @@
 //! Measures throughput, latency and CPU time in closed loops, with connections to all members.
 //!
-//! Each round starts new servers. The rows with large values choose among 10,000 keys: `put4k-3x64` puts 4 KiB, and
-//! `put-mixed-3x64` log-uniform sizes from 300 bytes to 20 KiB. Each of them puts 400 MB whatever `--seconds` says,
-//! and its CPU time lasts until the servers are idle again.
+//! Each round starts new servers. The rows with large values choose among 10,000 keys: `put4k-3x64` puts 4 KiB, and `put-mixed-3x64` puts log-uniform sizes from 300 bytes to 20 KiB. Each of these rows puts 400 MB regardless of `--seconds`, and counts CPU time until the servers are idle again.
 //!
 //! `txn-24x40` is the transaction with which Kubernetes changes an object. The rows that begin with `api-` call
 //! mökv's own API, and are compared with etcd's put and get.
@@ -34,7 +32,7 @@ const ROWS: [Row; 16] = [
     Row::new(ApiGet, 24, 40),
 ];
 
-/// The values that a row of large ones puts. A new member of mökv takes four or five snapshots meanwhile.
+/// The total size of the values that a row with large values puts. A new mökv member takes four or five snapshots meanwhile.
 const LARGE_VOLUME_BYTES: usize = 400_000_000;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -73,7 +71,7 @@ impl Row {
         self.names().0
     }
 
-    /// Returns the row that `store` runs for this one. etcd has one API.
+    /// Returns the row that `store` runs in place of this one. etcd lacks mökv's own API, so it runs its put or get instead.
     fn on(mut self, store: &str) -> Row {
         match self.load.workload {
             ApiSet if store == ETCD => self.load.workload = Put,
@@ -113,8 +111,7 @@ fn measure(bench: &mut Bench<'_>, name: &'static str, tls: bool, rows: &[Row]) -
     Ok(())
 }
 
-/// Measures one round of a row of large values, on servers of its own. Much of its cost is that of the snapshots,
-/// which come at fixed volumes. A round of a fixed time would catch one or none, or that of an earlier row's history.
+/// Measures one round of a row with large values, on new servers and for a fixed volume of puts. Much of the cost comes from snapshots, which occur at fixed volumes. A round of fixed duration would include one snapshot or none, or one caused by an earlier row.
 fn measure_large(bench: &mut Bench<'_>, name: &'static str, row: Row) -> Result<()> {
     let store = bench.start_filled(name, &[], row.tls)?;
     let measured = row.load.measure_volume(&store, LARGE_VOLUME_BYTES);
@@ -144,6 +141,7 @@ fn show(bench: &mut Bench<'_>, rows: &[Row]) -> Result<()> {
             bars.push((row.names().1, [rate[0] / rate[plotted], cpu[plotted] / cpu[0]]));
         }
     }
+
     let header = "connections x calls | calls/s | ratio | p99, ms | CPU a call, µs \
                   | of the baseline | etcd's ratio";
     bench.report.table(&format!("Calls at all members, {}:", bench.legend()), header, &lines);

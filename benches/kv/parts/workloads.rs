@@ -1,13 +1,10 @@
-//! Measures what programs do besides puts and gets, with etcd's Go client.
+//! Measures workloads other than plain puts and gets, such as leases, watches and locks, with etcd's Go client.
 //!
-//! `benches/workloads` drives the rows, and its `main.go` shows how it takes turns with this module. Each row has
-//! new servers, so it can be repeated alone. Both stores start with etcd's flags.
+//! The Go program in `benches/workloads` generates the load, and its `main.go` describes how it synchronizes with this module. Each row has new servers, so it can be repeated alone. Both stores start with etcd's flags.
 //!
-//! Some rows have a low rate. So the CPU time that the servers use while idle is subtracted.
+//! Some rows have a low rate, so the CPU time that the servers use while idle is subtracted.
 //!
-//! The rows with a rate of renewals measure a steady fleet: 12 s, after 6 s at the same rate. At 100 a second, the idle
-//! servers take over a third of the CPU time, so a shorter run mostly measures the error of that subtraction. Even so,
-//! single rounds vary by a quarter, because a server mostly wakes and sleeps, and that cost depends on the machine.
+//! The rows with a fixed rate of lease renewals measure a steady state: 12 s, after a warm-up of 6 s at the same rate. At 100 renewals per second, idle work is over a third of the CPU time, so a shorter run would mostly measure the error of that subtraction. Even so, single rounds vary by a quarter, because a server mostly wakes and sleeps, and the cost of that depends on the machine.
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
@@ -64,31 +61,30 @@ const ROWS: [Row; 33] = [
     Row::new("metrics", "`/metrics` beside 3,000 connections", "scrape"),
 ];
 
-/// The length of a sample of the idle servers. It spans whole heartbeat intervals of both stores.
+/// The duration of one sample of the idle servers' CPU time. It spans whole heartbeat intervals of both stores.
 const IDLE_SAMPLE: Duration = Duration::from_millis(200);
-/// The same for a row with a fixed rate, in which the idle servers take up to half of the CPU time. The least of
-/// short samples would miss their periodic work.
+/// The duration of an idle sample for a row with a fixed rate, where idle work is up to half of the CPU time. The minimum of short samples would miss the servers' periodic work.
 const LONG_IDLE_SAMPLE: Duration = Duration::from_secs(2);
-/// The least of so many samples counts, since the others may include work that the preparation has left.
+/// The number of idle samples. Only the lowest counts, because the others may include work left over from the preparation.
 const IDLE_SAMPLES: usize = 3;
 
 #[derive(Clone, Copy)]
 struct Row {
-    /// The name of its function in the driver.
+    /// The name of the row's function in the Go program.
     suffix: &'static str,
     title: &'static str,
-    /// The operation for which its figures stand.
+    /// The operation per which the row's figures are given.
     unit: &'static str,
     security: Security,
     idle_sample: Duration,
 }
 
-/// The keys that the servers of a row need.
+/// The cryptographic keys that the servers of a row need.
 #[derive(Clone, Copy)]
 enum Security {
     None,
     Jwt,
-    /// A further port requires certificates with this kind of key.
+    /// An extra client port requires certificates with this kind of key.
     Tls(&'static str),
 }
 
@@ -176,7 +172,7 @@ impl Driver {
         Ok(Driver { program, keys })
     }
 
-    /// Starts the servers of a row, and returns the figures for one of its operations.
+    /// Starts the servers of a row, runs its workload, and returns the figures per operation.
     fn measure(
         &self,
         row: Row,
@@ -189,7 +185,7 @@ impl Driver {
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
 
         let figures = measure_job(&mut child, &store, row.idle_sample);
-        // This closes its input first.
+        // `wait` first closes the Go program's stdin, which makes it exit.
         let status = child.wait()?;
         if status.success() {
             figures
@@ -198,7 +194,7 @@ impl Driver {
         }
     }
 
-    /// Starts three empty members. Returns them with the flags that tell the driver their URLs.
+    /// Starts three empty members. Returns them with the flags that pass their URLs to the Go program.
     fn start(
         &self,
         row: Row,
@@ -243,7 +239,7 @@ impl Driver {
     }
 }
 
-/// Measures the servers from the start of the driver's job until they have done the work that it has left.
+/// Measures the servers from the start of the Go program's workload until they have finished the background work that it caused.
 fn measure_job(
     driver: &mut Child,
     store: &Store,
@@ -267,7 +263,7 @@ fn measure_job(
     Ok([("cpu_us", micros_each(cpu, count)), ("written_bytes", written_bytes)])
 }
 
-/// Returns the share of a core that the servers use without calls.
+/// Returns the fraction of a core that the servers use while idle.
 fn idle_share(store: &Store, sample: Duration) -> Result<f64> {
     let mut least = f64::INFINITY;
     for _ in 0..IDLE_SAMPLES {

@@ -1,5 +1,4 @@
-//! Replaces the crate `crc32fast` in the fuzz targets: every checksum is 0. With real checksums,
-//! nearly all inputs would be refused before they reach a decoder.
+//! Replaces the crate `crc32fast` in the fuzz targets: every checksum is 0. With real checksums, nearly all inputs would be rejected before they reach a decoder.
 
 /// Returns 0.
 #[must_use]
@@ -18,13 +17,13 @@ impl Hasher {
         Hasher
     }
 
-    /// Creates a hasher; the checksum of the bytes before is ignored.
+    /// Creates a hasher, and ignores the initial checksum.
     #[must_use]
     pub fn new_with_initial(_before: u32) -> Hasher {
         Hasher
     }
 
-    /// Does the same, and ignores the length of those bytes too.
+    /// Creates a hasher, and ignores the initial checksum and length.
     #[must_use]
     pub fn new_with_initial_len(_before: u32, _len_bytes: u64) -> Hasher {
         Hasher

@@ -1,7 +1,7 @@
 //! Uses `/kv/` with curl behind the proxies, while members fail between a write and its response.
 //!
 //! ```text
-//!  curl --> proxy --> three relays --> one member <-- a rival, who overwrites each write
+//!  curl --> proxy --> three relays --> one member <-- another client, which overwrites each write
 //! ```
 
 use std::path::PathBuf;
@@ -20,21 +20,21 @@ use tokio::sync::Mutex;
 
 use super::{start_cluster, start_proxy};
 
-/// nginx resolves the dots before it chooses a location, but passes the path as it is.
+/// A key with `..` in it. nginx resolves the dots before it chooses a location, but passes the path on unchanged.
 const CONTESTED_KEY: &str = "../contested";
 const RIVAL_VALUE: &str = "rival";
 const HTTP_1: &str = "--http1.1";
 const HTTP_2: &str = "--http2-prior-knowledge";
 
-/// Another client, which keeps its value in the contested key.
+/// A competing client, which writes its own value back to the contested key after every other write.
 struct Rival {
     client: Client,
-    /// The writes of others that it has overwritten.
+    /// The number of other clients' writes that this client has overwritten.
     overwritten: Mutex<usize>,
 }
 
 impl Rival {
-    /// Restores its value. Returns the number of writes that others have made so far.
+    /// Writes this client's value back. Returns the number of writes that other clients have made so far.
     async fn restore(&self) -> usize {
         let mut overwritten = self.overwritten.lock().await;
         let found = self.client.get(CONTESTED_KEY).await;
@@ -45,8 +45,7 @@ impl Rival {
         *overwritten
     }
 
-    /// Carries one connection of the proxy. After a write of the contested key, closes it instead of
-    /// passing a response, as if the member had died.
+    /// Relays one connection of the proxy. After a write of the contested key, closes the connection instead of passing on the response, as if the member had died.
     async fn relay(&self, mut proxy: TcpStream, member: &str) -> io::Result<()> {
         let writes = self.restore().await;
         let mut member = TcpStream::connect(member).await?;
@@ -86,13 +85,13 @@ async fn start_relay(rival: &Arc<Rival>, member: &str) -> String {
     addr
 }
 
-/// A proxy that runs.
+/// A running proxy.
 struct Proxy {
     process: Process,
     url: String,
-    /// The authority's file, or nothing for plaintext.
+    /// The path of the CA's certificate, or an empty path for plaintext.
     ca: PathBuf,
-    /// The option of curl for the version of HTTP.
+    /// The curl option that selects the HTTP version.
     version: &'static str,
 }
 
@@ -115,7 +114,7 @@ impl Proxy {
         Proxy { process, url: format!("{scheme}://{addr}"), ca: ca.clone(), version }
     }
 
-    /// Returns the body of a response, followed by its status. That is 000 without a response.
+    /// Returns the body of a response, followed by its status code. The code is 000 if there was no response.
     async fn curl(&self, key: &str, options: &[&str]) -> String {
         let mut curl = Command::new("curl");
         curl.args(["-q", "-s", "--noproxy", "*", "--path-as-is", "--max-time", "60"]);
@@ -129,7 +128,7 @@ impl Proxy {
     }
 }
 
-/// Checks that waits outlast the proxy's short timeouts, and end with their time or with a change.
+/// Checks that long polls outlast the proxy's short timeouts, and end at their own timeout or at a change.
 async fn wait_through(proxy: &Proxy, client: &Client) {
     let since = client.set("waited/a", "old").await.expect("the member serves");
     let change = async {
@@ -165,21 +164,21 @@ async fn test(name: &str, has_tls: bool, versions: &[&'static str]) {
         assert_eq!(proxy.curl("a//b%23", &["-X", "PUT", "-d", version]).await, "204");
         assert_eq!(client.get("a//b#").await.expect("the key is as it was sent").value, version);
 
-        // Only nginx adds a `Host` to HTTP/2, which browsers use only with TLS.
+        // For HTTP/2, only nginx adds a `Host` header. That does not affect browsers, which use HTTP/2 only with TLS.
         let is_browser = has_tls || *version == HTTP_1 || name != "HAProxy";
         let agent = ["--user-agent", if is_browser { "Gecko" } else { "curl" }];
         assert_eq!(proxy.curl("a//b%23", &agent).await, format!("{version}200"));
         wait_through(&proxy, &client).await;
         drop(proxy);
 
-        // A read goes to the next member.
+        // If a member is down, the proxy retries a read at the next member.
         let proxy = Proxy::start(name, &one_down, &started, version).await;
         for _ in 0..3 {
             assert_eq!(proxy.curl("a//b%23", &[]).await, format!("{version}200"));
         }
         drop(proxy);
 
-        // A write does not. Each has a new proxy, which still trusts all members.
+        // The proxy must not retry a write. Each write gets a new proxy, which has not marked any member as down.
         for write in [&["-X", "PUT", "-d", "lost"][..], &["-X", "DELETE"]] {
             let proxy = Proxy::start(name, &relays, &started, version).await;
             let before = rival.restore().await;
